@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from heapq import nsmallest
@@ -259,18 +259,18 @@ class Overview:
             track.connected = track.met = connected
         self._settle(track)
 
-    def look_at_all(self, *, connected: bool = True) -> Iterator[None]:
+    def look_at_all(self, *, steady: Container[NodeName] = ()) -> Iterator[None]:
         """Find out what time has changed, and forget peers that went long ago.
 
-        Yields after each `SLICE` of them, so that the caller can let other tasks run. Time changes
-        those that are ``connected`` only by what a barnacle wants, which then looks itself.
+        Yields after each `SLICE` of them, so that the caller can let other tasks run. Peers that
+        are ``steady`` are skipped while they are connected.
         """
         now = trio.current_time()
         for number, track in enumerate(tuple(self.tracks.values())):
             if number % SLICE == SLICE - 1:
                 yield
             # Time does not change those that were never here, which may be thousands.
-            if track.condition == "absent" or (track.connected and not connected):
+            if track.condition == "absent" or (track.connected and track.name in steady):
                 continue
             if self.tracks.get(track.name) is track:
                 self._settle(track)

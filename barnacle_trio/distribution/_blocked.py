@@ -63,7 +63,8 @@ class Heart:
         send = _keeping_the_gil()
         if send is not None:
             for connection in self._peers:
-                connection.tick_beside_loop(send)
+                if not connection.is_local:
+                    connection.tick_beside_loop(send)
         if self._where is None:
             self._where = _functions(sys._current_frames().get(self._thread))
             logger.warning(

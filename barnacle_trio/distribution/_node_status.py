@@ -8,6 +8,7 @@ import os
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import trio
@@ -62,6 +63,9 @@ class _Sums(NamedTuple):
     received_bytes: int = 0
 
 
+_sums = attrgetter(*_Sums._fields)  # of a connection
+
+
 class NodeView:
     """Collects what `status` tells."""
 
@@ -113,17 +117,19 @@ class NodeView:
             self.overview.journal.note("blocked", logging.WARNING, text)
         if now >= self._judge_at:
             self._judge_at = now + JUDGE_EVERY
-            for connection in self._peers:
-                was_slow = connection.is_slow
-                connection.judge(now)
-                if connection.is_slow is not was_slow:
-                    self.overview.look(connection.peer.name)
+            self._judge(now)
         if now >= self._step_ends:
-            self._looks = self.overview.look_at_all(connected=False)
+            # Time changes connected peers only by what a barnacle wants, which then looks itself.
+            self._looks = self.overview.look_at_all(steady=self._peers)
         next(self._looks, None)  # a part of the peers in each pass
         while now >= self._step_ends:  # several have passed if the event loop was blocked
             self._step_ends += STEP
             self._end_step()
+
+    def _judge(self, now: float) -> None:
+        for connection in self._peers.remote():
+            if connection.judge(now):
+                self.overview.look(connection.peer.name)
 
     def connections(self) -> Iterator[Connection]:
         """Those to peers, without those of commands that only look at this node."""
@@ -138,7 +144,7 @@ class NodeView:
 
     def sums(self) -> _Sums:
         """Messages and bytes of all connections since the start."""
-        live = (_sums(connection) for connection in self._open.values())
+        live = map(_sums, self._open.values())
         return _Sums(*map(sum, zip(self._past, *live, strict=True)))
 
     def status(
@@ -147,8 +153,7 @@ class NodeView:
         """See `Node.status`. ``events`` and ``most`` are how many events and peers are wanted."""
         overview = self.overview
         now, wall = overview.journal.now()
-        for connection in self._peers:
-            connection.judge(now)
+        self._judge(now)
         peers = overview.peers(now, most)
         left_out: dict[Condition, int] = {}
         if most is not None:
@@ -220,10 +225,6 @@ class NodeView:
             dropped=sum(self._processes.dropped()) + self.undecodable,
             jobs=ReadOnlyDict({name: JobsInfo(**counts) for name, counts in jobs.items()}),
         )
-
-
-def _sums(connection: Connection) -> _Sums:
-    return _Sums(*(getattr(connection, each) for each in _Sums._fields))
 
 
 class StatusService:

@@ -12,6 +12,7 @@ import trio
 from barnacle_trio import ProcessDown, open_node
 from barnacle_trio.distribution import _blocked
 from tests.support.beam import COOKIE, unique
+from tests.support.cluster_lab import open_nodes
 from tests.support.process import until
 from tests.support.tls_lab import Lab
 
@@ -75,6 +76,18 @@ async def test_a_blocked_node_answers_later_and_says_why(secure, waiting, tmp_pa
         await until(lambda: any("by compute (" in each.text for each in other.status().events))
     [said] = [each for each in caplog.messages if "so no other task runs, by compute (" in each]
     assert "handle (" in said.partition("called by ")[2]
+
+
+async def test_nodes_that_are_blocked_together_send_each_other_nothing(caplog):
+    """Else a hundred that are short of processor time would do little but read ticks."""
+    async with open_nodes(2) as (one, other):
+        assert await one.ping(other.name)
+        await trio.sleep(0.6)
+        before = other.status().node.received_bytes
+        compute(1.2)
+        await trio.sleep(0.1)
+        assert "the event loop is blocked" in caplog.text
+        assert other.status().node.received_bytes == before
 
 
 async def test_a_node_that_is_blocked_for_good_is_given_up(monkeypatch):

@@ -94,6 +94,30 @@ async def test_who_is_dialled_once_is_forgotten_after_very_many_others(monkeypat
         await a.send(("box", B), 2)
 
 
+async def test_a_handshake_that_is_too_slow_is_no_wrong_cookie(autojump_clock, network):
+    async with network.open_node(A, connect_timeout=20) as a, network.open_node(B) as b:
+        b._handshake_server._ours_came_up = lambda *_: trio.sleep_forever()  # after A's proof
+        with pytest.raises(PeerUnreachable, match=r"gave up a handshake that took 7\.0 s"):
+            await a.connect(B)
+
+
+async def test_nodes_go_on_checking_when_the_one_with_their_timer_ends(autojump_clock, network):
+    async with trio.open_nursery() as nursery:
+
+        async def come_and_go():
+            async with network.open_node(C):
+                await trio.sleep(0.2)
+
+        nursery.start_soon(come_and_go)
+        await wait_all_tasks_blocked()
+        async with network.open_node(A) as a, network.open_node(B):
+            await a.connect(B)
+            await trio.sleep(1)
+            network.cut(A, B)
+            await a.nodes.wait_value(frozenset())
+            assert trio.current_time() < 12
+
+
 class _SlowPlace(_Place):
     """Peers can dial the node for a second before it learns its creation."""
 

@@ -315,6 +315,16 @@ async def test_a_node_that_leaves_does_not_say_that_it_dials(caplog, autojump_cl
     assert "dialling" not in told[-1].getMessage()
 
 
+async def test_a_status_that_finds_a_peer_slow_says_so(autojump_clock, network):
+    async with network.open_node(A) as a, network.open_node(B):
+        await a.connect(B)
+        await trio.sleep(0.6)
+        network.cut(A, B)
+        a._manager._probe(a._peers.get(B))
+        await trio.sleep(1.1)  # before the node looks by itself
+        assert a.status().peers[B].condition == "slow"
+
+
 @pytest.mark.parametrize("alive", [True, False])
 async def test_others_say_whether_it_is_the_node_or_the_way_to_it(autojump_clock, alive, network):
     async with (

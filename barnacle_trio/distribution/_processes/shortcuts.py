@@ -255,7 +255,7 @@ class QuickMessaging(Messaging):
         return answer
 
     def _demonitor(self, answer: Answer) -> None:
-        if type(answer) is QuickAnswer:
+        if type(answer) is QuickAnswer and not answer.connection.is_local:  # which is not checked
             # The end of the monitor is urgent only if the called process still works.
             soon = answer.result is None
             if answer.connection.hold(answer.heads.demonitor + answer.ref, soon=soon):
