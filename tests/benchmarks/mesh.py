@@ -1,5 +1,6 @@
 """How soon a cluster is complete: with dead peers in its list, in one process, and in several."""
 
+import sys
 from contextlib import AsyncExitStack, nullcontext
 from functools import partial
 from time import perf_counter
@@ -9,11 +10,13 @@ import trio
 from barnacle_trio import epmd, open_barnacle, open_node
 from tests.benchmarks.dial import floor
 from tests.benchmarks.messages_peer import send_back
+from tests.benchmarks.quota import hold
 from tests.benchmarks.tables import median, print_table
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.cluster_history import History
 from tests.support.cluster_lab import open_all, open_nodes, open_peer, open_stalled
 from tests.support.erlang import require_erlangs
+from tests.support.process import run_program
 
 GOOD, STALLED, RUNS = 10, 20, 5
 DIALS = 64
@@ -111,6 +114,19 @@ async def one_process_table():
         rows,
     )
     print("  floor: as many bare TCP connects with two round trips")
+
+
+async def starved():
+    """A hundred nodes in one process that has a whole core, and then a tenth of one."""
+    code = f"import trio, {__name__} as m; print('took', trio.run(m.meshed, 100), flush=True)"
+    command, rows = (sys.executable, "-c", code), []
+    for share in (1.0, 0.1):
+        async with run_program(*command) as program, trio.open_nursery() as nursery:
+            nursery.start_soon(hold, [program.process.pid], share)
+            took = float((await program.line("took", seconds=1800)).split()[1])
+            nursery.cancel_scope.cancel("all are connected")
+        rows.append((f"{share:g} of a core", took, took * share))
+    print_table("starved: 100 nodes in one process", ("", "seconds", "times the share"), rows)
 
 
 async def processes(number):

@@ -95,8 +95,11 @@ async def test_who_is_dialled_once_is_forgotten_after_very_many_others(monkeypat
 
 
 async def test_a_handshake_that_is_too_slow_is_no_wrong_cookie(autojump_clock, network):
+    async def stall(*_):
+        await trio.sleep_forever()
+
     async with network.open_node(A, connect_timeout=20) as a, network.open_node(B) as b:
-        b._handshake_server._ours_came_up = lambda *_: trio.sleep_forever()  # after A's proof
+        b._handshake_server._ours_came_up = stall  # after A's proof
         with pytest.raises(PeerUnreachable, match=r"gave up a handshake that took 7\.0 s"):
             await a.connect(B)
 
