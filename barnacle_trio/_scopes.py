@@ -81,6 +81,7 @@ def contained(error: BaseException) -> BaseException:
     return Contained(error)
 
 
+@trio.lowlevel.disable_ki_protection  # Ctrl-C ends a function that computes, whoever calls it
 async def contain(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
     """Call an async function of a user, which raises only what is `contained`."""
     # Scopes and nurseries that it left open (as an unfinished generator does) are closed.
