@@ -643,3 +643,57 @@ async def test_streams_are_read_and_made():
                 break
         await closed.wait()
         serving.cancel()
+
+
+@in_loop
+async def test_a_stream_needs_no_task_of_trio_and_ends_with_its_reader(monkeypatch):
+    closed = asyncio.Event()
+
+    async def one_then_none(_argument):
+        try:
+            yield 1
+            await asyncio.Event().wait()
+        finally:
+            closed.set()
+
+    async def read(dest):
+        closed.clear()
+        async with asyncio.timeout(None) as limit, node.stream(dest, None) as pieces:
+            assert await anext(pieces) == 1
+            limit.reschedule(0)
+            await anext(pieces)
+
+    async with two_nodes() as (node, worker):
+        serving = asyncio.create_task(worker.serve_stream("one", aio.in_asyncio(one_then_none)))
+        await worker.wait_for_process(("one", worker.name))
+        for dest in (("one", worker.name), "one"):  # the first one dials
+            with pytest.raises(TimeoutError):
+                await read(dest)
+            await closed.wait()
+        with pytest.raises(ConnectError):
+            await read(("one", "nobody@127.0.0.1"))
+        with monkeypatch.context() as patch, pytest.raises(TimeoutError):  # noqa: PT012
+            patch.delattr(type(node._guest), "start")
+            await read(("one", worker.name))
+        assert not node.status().processes.mailboxes
+        serving.cancel()
+
+
+@in_loop
+async def test_a_stream_may_outlive_its_node():
+    async def two(_argument):
+        yield 1
+        yield 2
+        await trio.sleep_forever()
+
+    async with open_node() as worker, AsyncExitStack() as stack:
+        serving = asyncio.create_task(worker.serve_stream("two", two))
+        async with open_node() as node:
+            await node.wait_for_process(("two", worker.name))
+            pieces = await stack.enter_async_context(node.stream(("two", worker.name), None))
+            assert await anext(pieces) == 1
+        with pytest.raises((ProcessDown, trio.ClosedResourceError)):
+            await asyncio.gather(anext(pieces), anext(pieces))
+        with pytest.raises(trio.ClosedResourceError):
+            await stack.enter_async_context(node.stream("two", None))
+        serving.cancel()
