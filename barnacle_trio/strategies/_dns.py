@@ -288,19 +288,11 @@ def _read_list(lookup: Lookup) -> tuple[dict[str, str], list[str]]:
     return machines, odd
 
 
-def _find_machines(lookups: Iterable[Lookup], regions: Collection[str]) -> Found:
-    hosts: set[str] = set()
-    unusable: list[str] = []
-    for lookup in lookups:
-        machines, odd = _read_list(lookup)
-        unusable += odd
-        app = lookup.query.removeprefix("vms.")
-        hosts |= {
-            f"{machine}.vm.{app.removesuffix('.')}"
-            for machine, region in machines.items()
-            if not regions or region in regions
-        }
-    return hosts, unusable
+def _find_machines(lookup: Lookup, regions: Collection[str]) -> Found:
+    machines, odd = _read_list(lookup)
+    app = lookup.query.removeprefix("vms.").removesuffix(".")
+    chosen = (each for each, region in machines.items() if not regions or region in regions)
+    return {f"{machine}.vm.{app}" for machine in chosen}, odd
 
 
 def _errors_of_regions(lookups: Sequence[Lookup]) -> list[DiscoveryError]:

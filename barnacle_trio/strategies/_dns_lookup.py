@@ -283,7 +283,7 @@ def errors_of(lookups: Sequence[Lookup]) -> list[DiscoveryError]:
 def by_dns(
     shown: str,
     queries: Iterable[Query],
-    find: Callable[[Iterable[Lookup]], Found],
+    find: Callable[[Lookup], Found],
     naming: Naming,
     resolver: Resolver | None,
     timeout: float,
@@ -314,16 +314,14 @@ def by_dns(
                 for lookup in lookups:
                     nursery.start_soon(lookup.run, chosen)
         errors = errors_of(lookups)
-        found, unusable = find(lookups)
+        found: set[str] = set()
+        unusable: set[str] = set()
+        # Each name alone: another one may have addresses of the other family only.
+        for usable, others in map(find, lookups):
+            fitting = {h for h in usable if (":" in h) == (":" in local.host)} if one_family else ()
+            found.update(fitting or usable)
+            unusable.update(others)
         left_out.note(unusable)
-        if one_family:
-            # For each name alone: another one may have addresses of the other family only.
-            of_each = [find([lookup])[0] for lookup in lookups]
-            found = {
-                host
-                for hosts in of_each
-                for host in [h for h in hosts if (":" in h) == (":" in local.host)] or hosts
-            }
         hosts = sorted(found)  # servers often rotate them
         if len(hosts) > MAX_HOSTS:
             errors.append(DiscoveryError(f"more than {MAX_HOSTS} hosts, the others are left out"))
@@ -336,28 +334,26 @@ def by_dns(
     return strategy
 
 
-# The hosts in the records of some lookups, and what cannot be one.
+# The hosts in the records of a lookup, and what cannot be one.
 Found: TypeAlias = tuple[Collection[str], Collection[str]]
 
 
-def find_addresses(lookups: Iterable[Lookup]) -> Found:
+def find_addresses(lookup: Lookup) -> Found:
     """Use addresses as hosts, except those that no node can have."""
-    records = [record for each in lookups for record in each.records]
     # There may be thousands, and Python's own parser of texts is slow.
     found = {
         ip_address(inet_pton(AF_INET if isinstance(each, A) else AF_INET6, each.address))
-        for each in records
+        for each in lookup.records
         if isinstance(each, (A, AAAA))
     }
     unusable = {address for address in found if is_unusable(address)}
     return {*map(erlang_text, found - unusable)}, {*map(erlang_text, unusable)}
 
 
-def find_targets(lookups: Iterable[Lookup]) -> Found:
+def find_targets(lookup: Lookup) -> Found:
     """Use the targets of SRV records as hosts, except those that are no valid host names."""
-    records = [record for each in lookups for record in each.records]
-    targets = {each.target for each in records if isinstance(each, SRV)} - {root}  # for no host
-    hosts = {target: host_name(target) for target in targets}
+    targets = {each.target for each in lookup.records if isinstance(each, SRV)}
+    hosts = {target: host_name(target) for target in targets - {root}}  # that stands for no host
     return set(filter(None, hosts.values())), {shorten(each) for each in hosts if not hosts[each]}
 
 

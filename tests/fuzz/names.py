@@ -42,7 +42,7 @@ def dns_answer(data):
         if answer is None:
             continue
         lookup = SimpleNamespace(records=list(answer.rrset or ()))
-        hosts, left_out = find([lookup])
+        hosts, left_out = find(lookup)
         assert len(hosts) + len(left_out) <= len(lookup.records)
         for host in hosts:
             NodeName(f"app@{host}")
