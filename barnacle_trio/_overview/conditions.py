@@ -86,7 +86,7 @@ def readable(value: object, limit: int = 200) -> str:
 
 def complaint(peer: str, error: object) -> str:
     """An error about a peer as part of a sentence that begins with the peer's name."""
-    text = readable(error)
+    text = readable(error, 400).removeprefix(f"{peer}: ")  # the remedy is often at its end
     return "it " + text.removeprefix(f"{peer} ") if text.startswith(f"{peer} ") else text
 
 

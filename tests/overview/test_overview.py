@@ -10,14 +10,16 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from barnacle_trio import CookieRejected, PeerStatus, Status, epmd, open_barnacle
+from barnacle_trio import CookieRejected, NodeName, PeerStatus, Status, epmd, open_barnacle
+from barnacle_trio._errors import WrongNode
 from barnacle_trio._logs import MOST_PEERS, Flapping
 from barnacle_trio._overview import _OF_CONNECTIONS, CHANGES_KEPT, MOST_PAST, SLICE, Overview
 from barnacle_trio._overview.conditions import MISSING, Wants, condition_of
 from barnacle_trio._overview.views import as_text
 from barnacle_trio._rates import Longest
 from barnacle_trio._status import ReadOnlyDict, utc
-from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_memory_nodes
+from barnacle_trio.distribution._connections import connection
+from barnacle_trio.testing import FakeTransport, MemoryNetwork, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import open_world
 from tests.support.memory_pairs import A, B, C
 from tests.support.strategies import Source
@@ -325,6 +327,20 @@ async def test_a_status_that_finds_a_peer_slow_says_so(autojump_clock, network):
         assert a.status().peers[B].condition == "slow"
 
 
+@pytest.mark.parametrize("is_heard", [True, False])
+async def test_only_a_peer_that_is_heard_loses_large_packets_by_a_fake_count_of_resends(
+    is_heard, autojump_clock, network, monkeypatch, caplog
+):
+    async with network.open_node(A) as a, network.open_node(B):
+        await a.connect(B)
+        await trio.sleep(1)
+        if not is_heard:
+            network.cut(A, B)
+        monkeypatch.setattr(connection, "resent", lambda _stream: connection.RESENT)
+        await trio.sleep(8)
+        assert ("large packets may be dropped" in caplog.text) is is_heard
+
+
 @pytest.mark.parametrize("alive", [True, False])
 async def test_others_say_whether_it_is_the_node_or_the_way_to_it(autojump_clock, alive, network):
     async with (
@@ -347,6 +363,14 @@ async def test_others_say_whether_it_is_the_node_or_the_way_to_it(autojump_clock
         assert (status.peers[C].others.asked, status.peers[C].others.connected) == (1, alive)
         [finding] = status.headline.findings
         assert ("the way between" if alive else "the node or its host") in finding.text
+
+
+async def test_the_remedy_for_a_node_of_another_name_is_not_cut_off(caplog, autojump_clock):
+    name, transport = NodeName("my_app@10.0.0.12"), FakeTransport()
+    transport.peer(name).on_connect = WrongNode(name, NodeName("my_app@web-2"))
+    async with open_barnacle(epmd([name]), transport):
+        await trio.sleep(1)
+    assert "(clusterIP: None); trying again" in caplog.text
 
 
 def told_alone(caplog):
