@@ -128,9 +128,7 @@ def _prune(transport: Transport, prune: Prune | Literal["auto"]) -> Prune:
 
 
 @asynccontextmanager
-async def _open(
-    checked: tuple[Strategy, Transport, NodeName, Options],
-) -> AsyncIterator[Barnacle]:
+async def _open(checked: tuple[Strategy, Transport, NodeName, Options]) -> AsyncIterator[Barnacle]:
     async with open_background("open_barnacle", BarnacleCrashed, plain=True) as nursery:
         barnacle = Barnacle(Engine(*checked))
         started = trio.Event()

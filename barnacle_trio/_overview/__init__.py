@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from barnacle_trio._dataclasses import dataclass
-from barnacle_trio._events import DownReason
+from barnacle_trio._events import DownReason, PeerState
 from barnacle_trio._logs import ALSO_AN_EVENT, Flapping
 from barnacle_trio._names import NodeName
 from barnacle_trio._status import (
@@ -306,10 +306,8 @@ class Overview:
                     found[name] = status
         for track in tracks:
             if track.name not in found:
-                status = PeerStatus(
-                    state="connected" if track.connected else "gone",
-                    since=track.since,
-                )
+                state: PeerState = "connected" if track.connected else "gone"
+                status = PeerStatus(state=state, since=track.since)
                 found[track.name] = self.complete(track.name, status, now=now)
         order = sorted(found, key=lambda name: (_place(found[name].condition), name))
         return {NodeName(name): found[name] for name in order}

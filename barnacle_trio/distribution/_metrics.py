@@ -67,18 +67,10 @@ class NodeMetrics:
         absent.sort(key=lambda sample: -sample.value)
         text = "How long a peer has been missing. Only the longest ones are given."
         yield _gauge("peer.absence", "s", text, absent[:MOST_ABSENT])
-        yield _counter(
-            "downs",
-            "{down}",
-            "Connections to peers that ended, by reason.",
-            _each("reason", overview.downs, get_args(DownReason)),
-        )
-        yield _counter(
-            "dials",
-            "{dial}",
-            "Attempts to connect a peer, by result.",
-            _each("result", self._dialler.results, get_args(DialResult)),
-        )
+        downs = _each("reason", overview.downs, get_args(DownReason))
+        yield _counter("downs", "{down}", "Connections to peers that ended, by reason.", downs)
+        dials = _each("result", self._dialler.results, get_args(DialResult))
+        yield _counter("dials", "{dial}", "Attempts to connect a peer, by result.", dials)
         yield _counter("answers", "{answer}", "Answers of peers to probes.", self._answers)
         text = "The time that peers took for these answers, added up."
         yield _counter("answer.time", "s", text, self._answer_time)
