@@ -263,14 +263,14 @@ class Overview:
         """Find out what time has changed, and forget peers that went long ago.
 
         Yields after each `SLICE` of them, so that the caller can let other tasks run. Peers that
-        are ``steady`` are skipped while they are connected.
+        are ``steady`` are skipped while they are up.
         """
         now = trio.current_time()
         for number, track in enumerate(tuple(self.tracks.values())):
             if number % SLICE == SLICE - 1:
                 yield
             # Time does not change those that were never here, which may be thousands.
-            if track.condition == "absent" or (track.connected and track.name in steady):
+            if track.condition == "absent" or (track.condition == "up" and track.name in steady):
                 continue
             if self.tracks.get(track.name) is track:
                 self._settle(track)

@@ -7,6 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, Down, NodeOptions, PeerDown, PeerUnreachable, PeerUp, Pid, open_node
+from barnacle_trio._errors import CookieRejected
 from barnacle_trio.distribution._connections.cookie import Cookies
 from barnacle_trio.distribution._connections.peers import Settings
 from barnacle_trio.distribution._processes import signals
@@ -100,7 +101,23 @@ async def test_a_handshake_that_is_too_slow_is_no_wrong_cookie(autojump_clock, n
 
     async with network.open_node(A, connect_timeout=20) as a, network.open_node(B) as b:
         b._handshake_server._ours_came_up = stall  # after A's proof
-        with pytest.raises(PeerUnreachable, match=r"gave up a handshake that took 7\.0 s"):
+        with pytest.raises(PeerUnreachable, match=r"failed after 7\.0 s: too slow"):
+            await a.connect(B)
+
+
+async def test_a_wrong_cookie_is_one_however_long_the_way_took(autojump_clock, network):
+    async def heal():
+        await trio.sleep(10)
+        network.heal(A, B)
+
+    async with (
+        network.open_node(A, connect_timeout=20) as a,
+        network.open_node(B, cookie="another"),
+        trio.open_nursery() as nursery,
+    ):
+        network.cut(A, B)
+        nursery.start_soon(heal)
+        with pytest.raises(CookieRejected):
             await a.connect(B)
 
 

@@ -255,6 +255,16 @@ def test_the_number_of_peers_whose_changes_are_counted_is_bounded():
     assert len(flapping._peers) == MOST_PEERS
 
 
+async def test_a_peer_that_is_named_again_is_up_although_no_round_has_said_so(stage):
+    """As if a pause had cancelled the round that left it out."""
+    stage.want("a@h", named=False)
+    stage.up("a@h")
+    assert stage.overview.tracks["a@h"].condition == "unlisted"
+    stage.known["a@h"].named = True
+    assert not [*stage.overview.look_at_all(steady={"a@h"})]
+    assert stage.overview.tracks["a@h"].condition == "up"
+
+
 async def test_a_peer_that_is_slow_now_and_then_does_not_come_and_go(stage, caplog):
     stage.up("a@h")
     for number in range(20):

@@ -30,8 +30,6 @@ from barnacle_trio.distribution._protocol.frames import Flag, agreed, missing_fl
 from .challenges import ChallengeBook, digest, digest_matches
 
 MAX_MESSAGE = 1024  # bytes; the longest valid message has 274
-# Seconds for a whole handshake, even if data keeps arriving. Like OTP's ``net_setuptime``.
-HANDSHAKE_TIMEOUT = 7.0
 
 _NAME = struct.Struct(">cQIH")  # tag, flags, creation, length of the name
 _OLD_NAME = struct.Struct(">cHI")  # tag, version, lower half of the flags; then the name
