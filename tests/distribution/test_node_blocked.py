@@ -56,7 +56,7 @@ async def open_both(tls=None, waiting=(b"soon",)):
         open_node(peer, cookie=COOKIE, failure_timeout=2, tls=tls) as node,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(partial(trio.to_thread.run_sync, trio.run, serve))
+        nursery.start_soon(partial(trio.to_thread.run_sync, trio.run, serve))  # noqa: ASYNC113 - awaited below
         await trio.to_thread.run_sync(opened.wait)
         other, token, scope = serving
         try:

@@ -22,8 +22,8 @@ LIMIT = 50_000
 
 async def numbers():
     with trio.move_on_after(0.1):
-        yield 1
-        yield 2
+        yield 1  # noqa: ASYNC101, ASYNC119 - the mistake that is tried
+        yield 2  # noqa: ASYNC101, ASYNC119 - the mistake that is tried
 
 
 async def leaves_a_generator():
@@ -33,7 +33,7 @@ async def leaves_a_generator():
 async def in_nursery():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(trio.sleep, 5)
-        yield 1
+        yield 1  # noqa: ASYNC101, ASYNC119 - the mistake that is tried
 
 
 async def leaves_a_nursery():

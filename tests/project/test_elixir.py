@@ -50,7 +50,7 @@ async def workers(serve, *names):
 async def test_jobs_go_to_workers_that_are_idle_and_alive(mapper):
     names, done_by = (unique("one"), unique("two"), unique("leaves")), set()
 
-    async def serve(name, task_status):
+    async def serve(name, task_status):  # noqa: ASYNC128 - passed on
         async def work(job):
             if name == names[2]:
                 node_scope.cancel()
@@ -94,7 +94,7 @@ async def test_a_stream_from_any_node_or_a_certain_one(mapper):
         yield from range(to)
         raise KeyError("fig")
 
-    async def serve(name, task_status):
+    async def serve(name, task_status):  # noqa: ASYNC128 - passed on
         async with open_node(name, cookie=COOKIE) as node:
             await node.serve_stream("count", count, task_status=task_status)
 

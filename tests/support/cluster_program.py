@@ -129,7 +129,7 @@ def run(spec):
     logging.basicConfig(format="%(relativeCreated)d %(name)s %(message)s", level=level)
     try:
         trio.run(run_until_eof, be, spec)
-    except BaseException:
+    except BaseException:  # noqa: ASYNC103 - the process exits
         traceback.print_exc()
         os._exit(1)
     os._exit(0)
