@@ -672,8 +672,8 @@ async def test_a_stream_needs_no_task_of_trio_and_ends_with_its_reader(monkeypat
             await closed.wait()
         with pytest.raises(ConnectError):
             await read(("one", "nobody@127.0.0.1"))
-        with monkeypatch.context() as patch, pytest.raises(TimeoutError):  # noqa: PT012
-            patch.delattr(type(node._guest), "start")
+        monkeypatch.delattr(type(node._guest), "start")
+        with pytest.raises(TimeoutError):
             await read(("one", worker.name))
         assert not node.status().processes.mailboxes
         serving.cancel()
@@ -686,14 +686,15 @@ async def test_a_stream_may_outlive_its_node():
         yield 2
         await trio.sleep_forever()
 
-    async with open_node() as worker, AsyncExitStack() as stack:
-        serving = asyncio.create_task(worker.serve_stream("two", two))
-        async with open_node() as node:
-            await node.wait_for_process(("two", worker.name))
-            pieces = await stack.enter_async_context(node.stream(("two", worker.name), None))
-            assert await anext(pieces) == 1
-        with pytest.raises((ProcessDown, trio.ClosedResourceError)):
-            await asyncio.gather(anext(pieces), anext(pieces))
+    async with AsyncExitStack() as stack:
+        async with open_node() as node:  # the only one, so that nothing else keeps Trio running
+            serving = asyncio.create_task(node.serve_stream("two", two))
+            pieces = await stack.enter_async_context(node.stream("two", None))
+            await asyncio.sleep(0.2)
+            serving.cancel()
+            await asyncio.wait([serving])
+        assert [await anext(pieces), await anext(pieces)] == [1, 2]
+        with pytest.raises(ProcessDown):
+            await anext(pieces)
         with pytest.raises(trio.ClosedResourceError):
             await stack.enter_async_context(node.stream("two", None))
-        serving.cancel()

@@ -79,7 +79,6 @@ async def test_a_blocked_node_answers_later_and_says_why(secure, waiting, tmp_pa
 
 
 async def test_nodes_that_are_blocked_together_send_each_other_nothing(caplog):
-    """Else a hundred that are short of processor time would do little but read ticks."""
     async with open_nodes(2) as (one, other):
         assert await one.ping(other.name)
         await trio.sleep(0.6)

@@ -280,7 +280,7 @@ async def test_leaving_the_block_meanwhile_says_goodbye_once(autojump_clock):
     async with network.open_node(A) as a, trio.open_nursery() as nursery:
         changes = record(a)
         async with network.open_node(B) as b:
-            await nursery.start(serve, b, desk)  # noqa: ASYNC111 - on purpose
+            await nursery.start(serve, b, desk)  # noqa: ASYNC111 - its node ends under it
             nursery.start_soon(asks, ask_process, a, [], 1)
             await wait_all_tasks_blocked()
             nursery.start_soon(b.drain, 100)  # noqa: ASYNC111 - what happens then is the question
@@ -348,7 +348,7 @@ async def test_a_peer_in_the_midst_of_talking_sees_that_the_node_left():
 
             async with open_node(unique("py"), cookie=COOKIE) as node:
                 await node.connect(peer.name)
-                nursery.start_soon(talk, peer, node.name)  # noqa: ASYNC111 - on purpose
+                nursery.start_soon(talk, peer, node.name)  # noqa: ASYNC111 - only the name
                 await trio.sleep(0.02)
                 await node.drain(1)
             await peer.nodes.wait_value(frozenset())

@@ -327,6 +327,19 @@ async def test_a_node_that_leaves_does_not_say_that_it_dials(caplog, autojump_cl
     assert "dialling" not in told[-1].getMessage()
 
 
+async def test_a_peer_that_turns_out_to_share_the_loop_is_slow_no_more(autojump_clock, network):
+    async with network.open_node(A) as a, network.open_node(B):
+        await a.connect(B)
+        await trio.sleep(0.1)
+        link = a._peers.get(B)
+        link.answer_s = 5.0
+        assert a.status().peers[B].condition == "slow"
+        link.is_local = True
+        await trio.sleep(3)
+        assert not a._peers.remote()
+        assert a.status().peers[B].condition == "up"
+
+
 async def test_a_status_that_finds_a_peer_slow_says_so(autojump_clock, network):
     async with network.open_node(A) as a, network.open_node(B):
         await a.connect(B)
