@@ -29,6 +29,9 @@ EXIT_TIMEOUT = 2.0  # Seconds for an idle process to exit, before it is killed.
 # A stream keeps its process while its reader is stalled, so there may be more of them than cores.
 STREAM_PROCESSES_PER_CORE = 4
 
+# Each new process calls these before it imports any user function.
+INITIALIZERS: list[Callable[[], object]] = []
+
 _call_limit: trio.lowlevel.RunVar[CapacityLimit] = trio.lowlevel.RunVar("limit of process calls")
 _started_pids: set[int] = set()
 
@@ -189,7 +192,7 @@ class ProcessPool:
         from trio_parallel import BrokenWorkerError, open_worker_context
 
         initialize = partial(
-            worker_main.initialize, self._logs.address, worker_main.get_log_levels()
+            worker_main.initialize, self._logs.address, worker_main.get_log_levels(), INITIALIZERS
         )
         manager = open_worker_context(math.inf, initialize, grace_period=EXIT_TIMEOUT)
         with trio.CancelScope(shield=True):

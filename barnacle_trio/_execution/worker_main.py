@@ -43,12 +43,18 @@ class LogAddress(NamedTuple):
     password: bytes = b""  # Each connection must start with this.
 
 
-def initialize(log_address: LogAddress | None, log_levels: LogLevels) -> None:
+def initialize(
+    log_address: LogAddress | None,
+    log_levels: LogLevels,
+    initializers: Iterable[Callable[[], object]] = (),
+) -> None:
     """Prepare a process for its first call. Its log records go to ``log_address``."""
     multiprocessing.current_process().daemon = False  # A daemon may not start processes.
 
     keep_pipes_from_children()
     threading.Thread(target=_exit_with_program, daemon=True).start()
+    for initializer in initializers:
+        initializer()
     if log_address is not None:
         _forward_logs(log_address, log_levels)
 

@@ -42,7 +42,7 @@ def create_handler(
 ) -> tuple[Handler, int]:
     """Return the function to serve, and how many of its calls may run at a time.
 
-    ``adapt`` is applied to a handler that runs in this process. Nodes on asyncio pass it.
+    ``adapt`` is applied to the handler, which is an `InProcess` if it runs in worker processes.
 
     Raises:
       ConfigurationError: the implementation does not fit the definition.
@@ -69,7 +69,7 @@ def create_handler(
             f"{name}() is async, but in_process=True needs a plain function: remove one of the two"
         )
     handler = in_process(_ProcessHandler(definition, implementation, limits))
-    return handler, definition.max_concurrent or usable_cores()
+    return handler if adapt is None else adapt(handler), definition.max_concurrent or usable_cores()
 
 
 def _is_async(definition: Definition, function: Callable[..., Any]) -> bool:

@@ -10,12 +10,15 @@ from typing import Any
 
 from barnacle_trio._execution.asyncio_executor import AsyncioExecutor, run_in_asyncio
 from barnacle_trio._execution.executors import register_wrapper
+from barnacle_trio._execution.process_executor import InProcess
 from barnacle_trio._remote.handler import Handler
 from ._functions import in_asyncio
 
 
 def handled_on_asyncio(loop: asyncio.AbstractEventLoop, handler: Handler) -> Handler:
     """Make the async code of a remote function's handler run in tasks of an asyncio loop."""
+    if isinstance(handler, InProcess):
+        return handler
     if inspect.iscoroutinefunction(handler) or inspect.isasyncgenfunction(handler):
         register_wrapper(handler, handler, partial(AsyncioExecutor, loop))
         return handler
