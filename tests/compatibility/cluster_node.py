@@ -6,7 +6,10 @@ Usage: ``python cluster_node.py NAME``. Each input line is a JSON list with the 
 
 import json
 import sys
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from decimal import Decimal
 
 import trio
 
@@ -15,6 +18,97 @@ from barnacle_trio import Atom, Node, NodeDown, local_epmd, open_barnacle, open_
 
 TERM = (Atom("ok"), [1, -(2**70), 2.5], {b"key": (True, None)}, bytes(200_000))
 """Large enough to be sent in fragments."""
+
+
+@dataclass
+class Order:
+    item: str
+    count: int
+
+
+@dataclass
+class Receipt:
+    worker: str
+    total: Decimal
+
+
+class OutOfStock(Exception):
+    def __init__(self, item: str, available: int):
+        super().__init__(item, available)
+        self.item = item
+        self.available = available
+
+
+def declare_functions(basename):
+    """Return a remote function and a remote generator that only the node `basename` serves."""
+
+    @barnacle_trio.remote(name=f"quote_{basename}", raises=(OutOfStock,))
+    def quote(order: Order, *, percent_off: int = 0) -> Receipt:
+        if order.item == "unicorn":
+            raise OutOfStock(order.item, 0)
+        price = {"fig": Decimal("0.50")}[order.item]
+        return Receipt(sys.argv[1], price * order.count * (100 - percent_off) / 100)
+
+    @barnacle_trio.remote(name=f"orders_{basename}", raises=(OutOfStock,))
+    async def orders(item: str, length: int) -> AsyncIterator[Order]:
+        for count in range(length):
+            yield Order(item, count)
+        raise OutOfStock("unicorn", 0)
+
+    return quote, orders
+
+
+async def use_functions(node, quote, orders, length):
+    """Call the functions in every way, and describe the outcomes."""
+    report = {"call": repr(await node.run(quote, Order("fig", 4), percent_off=10)), "stream": []}
+
+    for item in ("unicorn", "kiwi"):
+        try:
+            await node.run(quote, Order(item, 1))
+        except OutOfStock as error:
+            report["listed error"] = error.item, error.available
+        except barnacle_trio.RemoteError as error:
+            report["other error"] = error.type_name, error.node
+
+    async with node.run_many(quote, [Order("fig", count) for count in (1, 2, 3)]) as done:
+        report["many"] = sorted([str(job.result.total) async for job in done])
+
+    try:
+        async with node.stream(orders, "fig", length) as items:
+            async for order in items:
+                report["stream"].append(repr(order))
+    except OutOfStock as error:
+        report["stream error"] = error.item, error.available
+
+    return report
+
+
+def use_functions_blocking(quote, orders, length):
+    """Like `use_functions`, with a blocking client."""
+    from barnacle_trio.blocking import Client
+
+    with Client(local_epmd(), cookie="my_cookie") as client:
+        report = {"call": repr(client.run(quote, Order("fig", 4), percent_off=10)), "stream": []}
+
+        for item in ("unicorn", "kiwi"):
+            try:
+                client.run(quote, Order(item, 1))
+            except OutOfStock as error:
+                report["listed error"] = error.item, error.available
+            except barnacle_trio.RemoteError as error:
+                report["other error"] = error.type_name, error.node
+
+        with client.run_many(quote, [Order("fig", count) for count in (1, 2, 3)]) as done:
+            report["many"] = sorted(str(job.result.total) for job in done)
+
+        try:
+            with client.stream(orders, "fig", length) as items:
+                for order in items:
+                    report["stream"].append(repr(order))
+        except OutOfStock as error:
+            report["stream error"] = error.item, error.available
+
+    return report
 
 
 class Commands:
@@ -45,6 +139,8 @@ class Commands:
             await nursery.start(node.serve_jobs, f"job_{self.basename}", self.echo)
         if hasattr(Node, "serve_stream"):
             await nursery.start(node.serve_stream, "count", self.count)
+        if hasattr(Node, "serve"):
+            await nursery.start(node.serve, *declare_functions(self.basename))
 
         self.barnacle = await enter(open_barnacle(local_epmd(), node, poll_interval=0.5))
         await nursery.start(self.record_down_reasons)
@@ -137,6 +233,14 @@ class Commands:
     async def stream(self, peer, limit):
         async with self.node.stream(("count", peer), limit) as items:
             return [item async for item in items]
+
+    async def use_functions(self, basename, peer, length):
+        functions = [function.options(node=peer) for function in declare_functions(basename)]
+        return await use_functions(self.node, *functions, length)
+
+    async def use_functions_blocking(self, basename, peer, length):
+        functions = [function.options(node=peer) for function in declare_functions(basename)]
+        return await trio.to_thread.run_sync(use_functions_blocking, *functions, length)
 
     async def drain(self):
         await self.barnacle.drain()

@@ -13,7 +13,16 @@ import trio
 
 import barnacle_trio
 
-SUBPACKAGES = ("testing", "strategies", "page", "metrics", "etf", "epmd", "distribution")
+SUBPACKAGES = (
+    "testing",
+    "strategies",
+    "page",
+    "metrics",
+    "etf",
+    "epmd",
+    "distribution",
+    "blocking",
+)
 
 # `fun() -> ok end`, as Erlang encodes it.
 FUN_BYTES = bytes.fromhex(
@@ -78,8 +87,10 @@ EXPRESSIONS = """
     BarnacleCrashed('boom')
     BarnacleError('boom')
     BarnaclePaused('boom')
+    ClusterUnreachable('boom')
     ConfigurationError('boom')
     ConnectError('boom')
+    ConversionError('boom')
     CookieRejected('boom')
     DecodeError('boom')
     DisconnectError('boom')

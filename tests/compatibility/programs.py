@@ -5,12 +5,11 @@ import re
 from dataclasses import dataclass, field
 from functools import cache
 
-from tests.compatibility.releases import MISSING_HISTORY, RELEASES, read_files
+from tests.compatibility.releases import MISSING_HISTORY, RELEASES, TODAY, read_files
 from tests.support.process import ROOT
 from tests.support.scale import LONG
 
-TODAY = "today"
-LANGUAGES = ("python", "ipython", "console")
+LANGUAGES = ("python", "py", "ipython", "console")
 
 # The format of the released pages. It is fixed, whatever today's pages look like.
 FENCE = re.compile(
@@ -49,6 +48,12 @@ class Program:
         """The (keyword, argument) pairs of the comment, such as ``("peer", "a@127.0.0.1")``."""
         parts = [part.strip().partition(" ") for part in self.setup.split(";") if part]
         return [(keyword, argument) for keyword, _, argument in parts]
+
+    @property
+    def file_name(self):
+        """The name in a block's first line. Such a block is one of a page's several files."""
+        title = re.match(r"# (\w+\.py)\n", self.text)
+        return title[1] if title and self.kind == "python" else None
 
     def needs(self, keyword):
         return [argument for found, argument in self.requirements if found == keyword]
@@ -148,5 +153,5 @@ def programs_to_run(*kinds):
     return [
         program
         for program in released_programs()
-        if program.kind in kinds and program not in current
+        if program.kind in kinds and program not in current and program.file_name is None
     ]

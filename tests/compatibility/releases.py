@@ -12,8 +12,11 @@ import pytest
 from tests.support.platforms import needs_linux
 from tests.support.process import ROOT
 
-RELEASES = ("09989e0", "de5dc20", "0cf1f86", "97dacd4")
+RELEASES = ("09989e0", "de5dc20", "0cf1f86", "97dacd4", "c7e70e4e")
 """Oldest first. Add each new release here."""
+
+TODAY = "today"
+"""Stands for the working tree wherever a release is expected."""
 
 
 def _git(*arguments):

@@ -11,13 +11,12 @@ import trio
 
 from barnacle_trio import open_barnacle, open_node, strategies
 from barnacle_trio.epmd import names
-from tests.compatibility.releases import MARKS, RELEASES, environment
+from tests.compatibility.releases import MARKS, RELEASES, TODAY, environment
 from tests.support.ports import start_epmd
-from tests.support.process import ROOT, run_program
+from tests.support.process import run_program
 
 pytestmark = MARKS
 
-TODAY = "today"
 VERSIONS = (*RELEASES, TODAY)
 FIRST_RELEASE_WITH = {
     "locks": "de5dc20",
@@ -25,9 +24,12 @@ FIRST_RELEASE_WITH = {
     "pubsub": "de5dc20",
     "jobs": "0cf1f86",
     "streams": "97dacd4",
+    "remote functions": "c7e70e4e",
 }
 NODE_PROGRAM = Path(__file__).with_name("cluster_node.py")
 TIMEOUT_SECONDS = 30
+INTENDED_CRASH = "KeyError: 'kiwi'"
+"""The exception of a remote function that its worker logs with a traceback."""
 
 
 class NodeProcess:
@@ -64,7 +66,7 @@ class Cluster:
         self._package_root = package_root
 
     async def start(self, version):
-        root = ROOT if version == TODAY else self._package_root(version)
+        root = self._package_root(version)
         name = f"node_{version}@127.0.0.1"
         program = await self._stack.enter_async_context(
             run_program(sys.executable, "-P", NODE_PROGRAM, name, env=environment(root))
@@ -108,7 +110,8 @@ async def open_cluster(package_root):
             yield cluster
 
             for node in cluster.nodes.values():
-                assert "Traceback" not in node.program.err, node.program.err
+                log = node.program.err
+                assert log.count("Traceback") == log.count(INTENDED_CRASH), log
 
         nursery.cancel_scope.cancel()
 
@@ -157,6 +160,24 @@ async def check_streams(cluster):
         assert await reader.run("stream", server.name, length) == list(range(length))
 
 
+async def check_remote_functions(cluster):
+    length = 2_000  # More than a server sends ahead of its reader.
+
+    for caller, worker in cluster.pairs("remote functions"):
+        expected = {
+            "call": f"Receipt(worker='{worker.name}', total=Decimal('1.80'))",
+            "listed error": ["unicorn", 0],
+            "other error": ["KeyError", worker.name],
+            "many": ["0.50", "1.00", "1.50"],
+            "stream": [f"Order(item='fig', count={count})" for count in range(length)],
+            "stream error": ["unicorn", 0],
+        }
+        for command in ("use_functions", "use_functions_blocking"):
+            for node in (None, worker.name):
+                report = await caller.run(command, worker.basename, node, length)
+                assert report == expected, (caller.name, command, node)
+
+
 async def check_all_features(cluster):
     await check_messages_and_calls(cluster)
     await check_locks(cluster)
@@ -164,6 +185,7 @@ async def check_all_features(cluster):
     await check_pubsub(cluster)
     await check_jobs(cluster)
     await check_streams(cluster)
+    await check_remote_functions(cluster)
 
 
 async def test_nodes_are_killed_and_restarted(package_root):
@@ -217,11 +239,8 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("release", RELEASES)
-async def test_released_port_mapper_serves_new_nodes(package_root, release, epmd_port):
-    root = package_root(release)
-    command = (sys.executable, "-c", SERVE_PORT_MAPPER)
-
-    async with run_program(*command, cwd=root, env=environment(root)) as port_mapper:
+async def test_released_port_mapper_serves_new_nodes(run_version, release, epmd_port):
+    async with run_version(release, SERVE_PORT_MAPPER) as port_mapper:
         await port_mapper.line("ready")
 
         async with (

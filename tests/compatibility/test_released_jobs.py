@@ -1,22 +1,20 @@
 """Busy workers and competing submitters of different releases, in Python and Elixir."""
 
-import sys
 from contextlib import AsyncExitStack
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, environment, read_files
+from tests.compatibility.releases import MARKS, RELEASES, TODAY, read_files
 from tests.support.beam import COOKIE, unique
 from tests.support.process import ROOT, run_program
 from tests.support.programs import require_program
 
 pytestmark = MARKS
 
-TODAY = "today"
 WITH_JOBS = RELEASES[RELEASES.index("0cf1f86") :]
 VERSIONS = (TODAY, *WITH_JOBS)
 WITH_PYTHON_EX = RELEASES[RELEASES.index("97dacd4") :]
-TIMEOUT_SECONDS = 150  # Five programs start concurrently, and two of them compile Elixir.
+TIMEOUT_SECONDS = 150  # All submitters start concurrently, and some of them compile Elixir.
 
 WORKER = """
 import sys, trio
@@ -69,12 +67,7 @@ IO.puts("total #{total} #{failed}")
 
 
 @pytest.mark.parametrize("worker_versions", [*zip(VERSIONS), VERSIONS], ids="+".join)
-async def test_all_submitters_finish(mapper, package_root, tmp_path, worker_versions):
-    def python(version, source, name, *arguments):
-        root = ROOT if version == TODAY else package_root(version)
-        command = (sys.executable, "-c", source, name, COOKIE, *arguments)
-        return run_program(*command, cwd=root, env=environment(root))
-
+async def test_all_submitters_finish(mapper, run_version, tmp_path, worker_versions):
     def elixir(version):
         path = "examples/elixir/python.ex"
         module = ROOT / path
@@ -92,12 +85,15 @@ async def test_all_submitters_finish(mapper, package_root, tmp_path, worker_vers
         workers = []
         for version in worker_versions:
             name = unique("worker")
-            worker = await stack.enter_async_context(python(version, WORKER, name))
+            worker = await stack.enter_async_context(run_version(version, WORKER, name, COOKIE))
             await worker.line("ready", seconds=TIMEOUT_SECONDS)
             workers.append(name)
 
         programs = [
-            *(python(version, SUBMITTER, unique("py"), *workers) for version in VERSIONS),
+            *(
+                run_version(version, SUBMITTER, unique("py"), COOKIE, *workers)
+                for version in VERSIONS
+            ),
             *(elixir(version) for version in (TODAY, *WITH_PYTHON_EX)),
         ]
         submitters = [await stack.enter_async_context(program) for program in programs]

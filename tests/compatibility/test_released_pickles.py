@@ -20,12 +20,14 @@ PROTOCOLS = {"PortMapper", "Transport"}
 LIVE_OBJECTS = {
     "AsyncValue",
     "Barnacle",
+    "Client",
     "Mailbox",
     "Node",
     "Process",
     "PrometheusCollector",
     "PubSub",
     "Registration",
+    "RemoteFunction",
 }
 """Classes whose instances belong to a running node or event loop."""
 

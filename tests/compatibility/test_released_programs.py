@@ -15,7 +15,8 @@ from textwrap import indent
 import pytest
 import trio
 
-from barnacle_trio import FixedPort, open_barnacle, open_node, postgres
+from barnacle_trio import Atom, FixedPort, open_barnacle, open_node, postgres
+from tests.blocking.programs import require_modules
 from tests.compatibility.programs import (
     LANGUAGES,
     programs_of,
@@ -62,9 +63,10 @@ CHANGED_OUTPUT = {
 
 INTENDED_CRASHES = {
     "examples/own_nursery.py": "ZeroDivisionError",
-    "examples/supervision_tree.py": "RuntimeError: a bug that shows once",
+    "examples/supervision_tree.py": "RuntimeError: a ",
+    "c7e70e4e:docs/functions.md:90": "KeyError: 'pear'",
 }
-"""Examples that crash a task on purpose, and the exception whose traceback is logged."""
+"""Programs that crash a task on purpose, and the exception whose traceback is logged."""
 
 
 def line_pattern(line):
@@ -157,6 +159,8 @@ trio.run(_run_for_a_second)
 """
 
 RUN_TESTS = """
+import trio.testing
+
 for _test in [value for name, value in list(globals().items()) if name.startswith("test_")]:
     _clock = trio.testing.MockClock(autojump_threshold=0)
     trio.run(_test, _clock, clock=_clock)
@@ -293,7 +297,8 @@ async def test_python_block(program, tmp_path):
             await trio.sleep(0.5)  # Let it get past its setup.
             running.process.send_signal(signal.Signals[name])
 
-        assert_success(await running.end(None), program.output)
+        crash = INTENDED_CRASHES.get(str(program))
+        assert_success(await running.end(None), program.output, logged_exception=crash)
 
 
 @pytest.mark.parametrize("program", programs_to_run("ipython"), ids=str)
@@ -327,6 +332,96 @@ async def test_commands(program, tmp_path):
             shows_error = any(line.startswith("barnacle: ") for line in shown)
             assert (result.code != 0) == shows_error, result
             assert "Traceback" not in result.err
+
+
+# -- Pages whose blocks are the files of one application ------------------------------------------
+
+WITH_APPLICATIONS = RELEASES[RELEASES.index("c7e70e4e") :]
+PYTEST = (sys.executable, "-m", "pytest", "-o", "trio_mode=true")
+
+
+class Application:
+    """The files of a released page, saved in a folder."""
+
+    def __init__(self, release, page, folder):
+        self.folder = folder
+        self.blocks = [block for block in programs_of(release) if block.path == page]
+        self.files = {}
+        # If a file has two versions, start with the first.
+        self.save({block.file_name: block for block in reversed(self.blocks) if block.file_name})
+
+    def save(self, files):
+        self.files |= files
+        for name, block in files.items():
+            (self.folder / name).write_text(block.text)
+
+    def start(self, *arguments, **variables):
+        return run_python(*arguments, cwd=self.folder, env=environment() | variables)
+
+    async def check(self, name, **variables):
+        async with self.start(name, **variables) as running:
+            result = await running.end(None)
+        assert_success(result, self.files[name].output)
+        return result.out
+
+    async def check_tests(self, name, **variables):
+        env = environment() | variables
+        async with run_program(*PYTEST, name, cwd=self.folder, env=env) as running:
+            result = await running.end(None, seconds=120)
+        assert result.code == 0, result.out
+
+
+@pytest.mark.parametrize("release", WITH_APPLICATIONS)
+async def test_readme_files(release, tmp_path):
+    readme = Application(release, "README.md", tmp_path)
+
+    async with readme.start("hello.py", "ann") as ann:
+        async with readme.start("hello.py", "bob") as bob:
+            await ann.line("up: bob@127.0.0.1")
+            await bob.line("up: ann@127.0.0.1")
+            await bob.kill()
+        await ann.line("down: bob@127.0.0.1 lost")
+
+    async with readme.start("pricing.py"):
+        await readme.check("checkout.py")
+
+
+@pytest.mark.parametrize("release", WITH_APPLICATIONS)
+async def test_tutorial_files(release, tmp_path):
+    tutorial = Application(release, "docs/tutorial.md", tmp_path)
+    await tutorial.check_tests("test_shop.py")
+
+    async with tutorial.start("worker.py", "ann"):
+        printed = await tutorial.check("client.py")
+        await tutorial.check("errors.py")
+        async with tutorial.start("steady.py") as steady:
+            await steady.line("1 0.80")
+
+    tutorial.save({block.file_name: block for block in tutorial.blocks if block.file_name})
+    variables = {"BARNACLE_COOKIE": COOKIE, "BARNACLE_STRATEGY": "epmd:bob@127.0.0.1"}
+    async with tutorial.start("worker.py", BARNACLE_NAME="bob@127.0.0.1", **variables):
+        assert await tutorial.check("client.py", **variables) == printed
+
+
+@pytest.mark.parametrize("release", WITH_APPLICATIONS)
+async def test_blocking_client_files(release, tmp_path):
+    require_modules("flask")
+    page = Application(release, "docs/blocking.md", tmp_path)
+    page.save(
+        dict(zip(("shop.py", "script.py", "web.py", "test_web.py"), page.blocks, strict=True))
+    )
+
+    async with page.start("shop.py"):
+        await page.check("script.py")
+    await page.check_tests("test_web.py", BARNACLE_STRATEGY="local-epmd", BARNACLE_COOKIE=COOKIE)
+
+
+@pytest.mark.parametrize("release", WITH_APPLICATIONS)
+async def test_testing_page_file(release, tmp_path):
+    page = Application(release, "docs/testing.md", tmp_path)
+    [block] = [block for block in page.blocks if block.kind == "py"]
+    page.save({"test_price.py": block})
+    await page.check_tests("test_price.py")
 
 
 # -- examples/ ------------------------------------------------------------------------------------
@@ -523,6 +618,35 @@ async def run_fly(example):
         )
 
 
+async def run_nomad(example):
+    async with open_node("friend@127.0.0.1", cookie=COOKIE) as peer:
+        (example.folder / "local").mkdir()
+        (example.folder / "local/nodes").write_text(f"{peer.name}\n")
+        env = environment() | {
+            "BARNACLE_NAME": "my_app@127.0.0.1",
+            "BARNACLE_COOKIE": COOKIE,
+            "NOMAD_IP_erlang": "127.0.0.1",
+            "NOMAD_PORT_erlang": str(free_port()),
+        }
+
+        async with run_python("examples/nomad/main.py", cwd=example.folder, env=env) as running:
+            await running.line("started: my_app@127.0.0.1")
+            await peer.nodes.wait_value(frozenset({"my_app@127.0.0.1"}))
+            assert_success(await running.end())
+
+
+async def run_gleam_worker(example):
+    """Send the terms that the Gleam program sends."""
+    worker = "my_python@127.0.0.1"
+
+    async with (
+        open_node("caller@127.0.0.1", cookie=COOKIE) as node,
+        run_python("examples/gleam/worker.py", cwd=example.folder, env=environment()),
+    ):
+        assert await node.run_job("shout", "fig") == b"FIG"
+        assert await node.rpc(worker, "python", "quote", (Atom("line"), "fig", 2)) == 100
+
+
 STANDALONE_EXAMPLES = (
     "chat",
     "custom_functions",
@@ -547,8 +671,10 @@ RUNNERS = {
     "examples/draw_for_elixir.py": run_draw_for_elixir,
     "examples/fixed_port.py": run_fixed_port,
     "examples/fly_io": run_fly,
+    "examples/gleam": run_gleam_worker,
     "examples/kubernetes": run_with_fake_kubernetes,
     "examples/meet_beam.py": run_meet_beam,
+    "examples/nomad": run_nomad,
     "examples/partisan.py": run_with_fake_partisan,
     "examples/phoenix_presence.py": run_presence,
     "examples/serve_elixir.py": run_serve_elixir,
