@@ -34,6 +34,7 @@ from barnacle_trio._names import NodeName
 from barnacle_trio._remote.function import RemoteFunction
 from barnacle_trio._remote.many import open_calls
 from barnacle_trio._remote.reading import open_stream
+from barnacle_trio._remote.workers import find_workers
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._streams.reader import StreamReader
@@ -395,6 +396,21 @@ class Node:
         if args and callable(args[0]):
             return open_stream(self._runtime.caller, args[0], args[1:], kwargs)
         return self._stream_terms(*args, **kwargs)
+
+    async def workers(self, function: RemoteFunction[..., Any]) -> list[NodeName]:
+        """Return the sorted names of the nodes that serve a function and are not draining.
+
+            for name in await node.workers(reload):
+                await node.run(reload.options(node=name))
+
+        These are connected nodes, including hidden ones, and this node itself. The result comes
+        from local knowledge, but this waits up to 1 s for a peer that has just connected.
+
+        Raises:
+          ConfigurationError: the function is not decorated, or has an unsupported annotation.
+          trio.ClosedResourceError: this node was closed.
+        """
+        return await find_workers(self._runtime, function)
 
     # -- messages, calls and groups ----------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from .function import CallOptions, Definition, RemoteFunction, definition_of
 from .handler import Adapter, Handler, create_handler
 from .host import Host
 from .protocol import ERPC_MODULE
+from .workers import announce_drain
 
 
 class _Served(NamedTuple):
@@ -35,6 +36,11 @@ class FunctionServer:
         self._host = host
         self._caller = caller
         self._names: set[str] = set()
+        host.processes.work.drain_callbacks.append(self._announce_if_draining)
+
+    def _announce_if_draining(self) -> None:
+        if self._names and self._host.processes.work.drain_started.is_set():
+            announce_drain(self._host)
 
     async def serve(
         self,
@@ -59,6 +65,7 @@ class FunctionServer:
 
         self._names.update(names)
         try:
+            self._announce_if_draining()
             async with open_background("serve") as nursery:
                 ended = [trio.Event() for _ in prepared]
                 for served, event in zip(prepared, ended, strict=True):

@@ -14,9 +14,9 @@ import trio
 from barnacle_trio._barnacle.options import check_strategy
 from barnacle_trio._errors import ConfigurationError, PeerUnreachable
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import is_valid_host
+from barnacle_trio._names import NodeName, is_valid_host
 from barnacle_trio._node.open import MAX_MESSAGE
-from barnacle_trio._remote.function import RemoteFunction, options_of
+from barnacle_trio._remote.function import RemoteFunction, definition_of, options_of
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
 from ._loop import LoopPerProcess
@@ -191,6 +191,23 @@ class Client:
             needs_discovery=_needs_discovery(function),
         ) as items:
             yield items
+
+    def workers(self, function: RemoteFunction[..., Any]) -> list[NodeName]:
+        """Return the sorted names of the nodes that serve a function, like `Node.workers`.
+
+        The first call waits up to 2 s for the client to connect to all nodes that it discovers.
+
+        Raises:
+          ClusterUnreachable: no node was connected for ``connect_timeout`` seconds.
+          Exception: whatever `Node.workers` raises.
+        """
+        definition_of(function, "workers")
+
+        async def find(session: Session) -> list[NodeName]:
+            await session.reachability.wait_for_first_round()
+            return await session.node.workers(function)
+
+        return run_blocking(self._loops.get(), find)
 
     def rpc(
         self,

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 # Seconds between discovery rounds while calls are waiting for a connection.
 REFRESH_INTERVAL = 1.0
+# Seconds for which a node that does not answer its dial can delay the first list of workers.
+FIRST_ROUND_TIMEOUT = 2.0
 MAX_DESCRIBED_PEERS = 10
 
 
@@ -44,6 +46,7 @@ class Reachability:
         self._timeout = timeout
         self._calls: set[trio.CancelScope] = set()
         self._call_added = trio.lowlevel.ParkingLot()
+        self._had_first_round = False
 
     @property
     def is_connected(self) -> bool:
@@ -94,6 +97,14 @@ class Reachability:
         """Wait until a node is connected, or raise `ClusterUnreachable`."""
         with self.required():
             await self._barnacle.wait_for_nodes(1)
+
+    async def wait_for_first_round(self) -> None:
+        """Like `wait_for_connection`, but let the first dials to all other nodes finish too."""
+        await self.wait_for_connection()
+        if not self._had_first_round:
+            with trio.move_on_after(FIRST_ROUND_TIMEOUT):
+                await self.refresh()
+            self._had_first_round = True
 
     async def run(self) -> None:
         """Start and stop the clocks of all calls as the cluster goes and comes back."""

@@ -356,3 +356,9 @@ async def test_stream_without_its_block_says_what_to_write():
     async with serving(compose_all) as node:
         with pytest.raises(TypeError, match="`async with"):
             aiter(node.stream(compose_all, "a"))
+
+
+@in_loop
+async def test_workers():
+    async with serving(compose) as caller:
+        assert await caller.workers(compose) == [B]

@@ -59,6 +59,11 @@ def test_run(worker, client):
     worker.wait_for("hang ended")
 
 
+def test_first_list_of_workers_is_complete(start_worker, client):
+    names = sorted(start_worker().name for _ in range(2))
+    assert client.workers(double) == client.workers(count) == names
+
+
 def test_threads_share_one_node(worker, client):
     with ThreadPoolExecutor(16) as pool:
         results = list(pool.map(lambda number: client.run(double, number), range(300)))
