@@ -112,7 +112,7 @@ class Runtime:
         self.messaging = classes.messaging(self.kernel.pid, self.processes, self.groups)
         self.executors = Executors(nursery, settings.limits)
         self.exposed = classes.exposed(self.processes, nursery, self.executors)
-        self.stream_locator = StreamLocator(self.groups, self._call)
+        self.stream_locator = StreamLocator(self.groups, self._call, self.name)
         Rex(self.kernel.pid, self.processes, self.exposed)
         device = OutputDevice(self.processes)
         self.calls = classes.calls(self.kernel.pid, device.pid, self.processes)

@@ -26,6 +26,7 @@ DONE = Atom("done")
 FAILURE = Atom("failure")
 
 ERROR = Atom("error")
+CANCELLED = Atom("stream_cancelled")
 DRAINING = Atom("draining")
 NOT_THE_CALLER = Atom("not_the_caller")
 UNKNOWN_REQUEST = Atom("unknown_request")
@@ -36,3 +37,8 @@ STREAM = Atom("stream")
 def stream_group(name: str) -> Any:
     """Return the ``pg`` group of the processes that serve a stream."""
     return STREAM, Atom(name)
+
+
+def draining_group(name: str) -> Any:
+    """Return the group to which a server moves when it accepts only readers on its own node."""
+    return Atom("draining_stream"), Atom(name)

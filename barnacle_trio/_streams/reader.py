@@ -24,7 +24,18 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.signals import Dest
 from barnacle_trio.distribution._protocol.control import GEN_CALL
 from barnacle_trio.etf import Atom, Limits, Pid
-from .protocol import COUNT, DRAINING, FAILURE, GROUP_SCOPE, MAX_STREAMS, NEXT, OPEN, stream_group
+from .protocol import (
+    CANCELLED,
+    COUNT,
+    DRAINING,
+    FAILURE,
+    GROUP_SCOPE,
+    MAX_STREAMS,
+    NEXT,
+    OPEN,
+    draining_group,
+    stream_group,
+)
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -32,6 +43,7 @@ MAX_POLLED_SERVERS = 20  # Servers that are asked for their number of open strea
 POLL_TIMEOUT = 0.5  # Seconds to wait for their replies.
 NO_SERVER_WARNING_DELAY = 5.0  # Seconds without a server after which that is logged.
 _MAX_LOGGED_NAMES = 10
+_INTERRUPTIONS = (DRAINING, CANCELLED)  # Errors of the server, not of the generator.
 
 
 class StreamReader:
@@ -60,6 +72,7 @@ class StreamReader:
         self._has_requested = False  # Whether a call to the server is pending.
         self._is_finished = False
         self._time_slice_deadline = 0.0
+        self._receive_lock = trio.Lock()
 
     async def open(self, send: Callable[..., Awaitable[None]], argument: Any) -> None:
         """Ask the server to start the stream. Closing the reader's mailbox stops the stream."""
@@ -75,7 +88,11 @@ class StreamReader:
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.checkpoint_if_cancelled()
-        return await self.take(self._send, self.mailbox.receive)
+
+        if self._items:
+            return await self.take(self._send, self.mailbox.receive)
+        async with self._receive_lock:
+            return await self.take(self._send, self.mailbox.receive)
 
     @property
     def has_items(self) -> bool:
@@ -103,7 +120,7 @@ class StreamReader:
         """Return the next item of the stream.
 
         This awaits only ``send`` and ``receive``, so it also works in asyncio if those functions
-        do.
+        do. Only one task may wait here, because a message wakes only the task that receives it.
         """
         if not self._has_requested:  # More items can travel while the buffered ones are used.
             with suppress(trio.WouldBlock, trio.ClosedResourceError):
@@ -138,7 +155,7 @@ class StreamReader:
         match message:
             case (_ref, Atom("done")):
                 return StopAsyncIteration()
-            case (_ref, (Atom("error"), reason)) if reason is DRAINING and self.failure is None:
+            case (_ref, (Atom("error"), reason)) if reason in _INTERRUPTIONS and not self.failure:
                 return ProcessDown(reason, server)
             case (_ref, (Atom(kind), reason)):
                 return remote_error(kind, reason, node=_node_of(self._dest), failure=self.failure)
@@ -159,7 +176,10 @@ def _node_of(dest: Dest) -> str:
 class StreamLocator:
     """Finds the least busy server of a stream in the cluster."""
 
-    def __init__(self, groups: Groups, call: Callable[[Pid, Any], Awaitable[Any]]) -> None:
+    def __init__(
+        self, groups: Groups, call: Callable[[Pid, Any], Awaitable[Any]], local: str
+    ) -> None:
+        self._local = local
         self._groups = groups
         self._call = call
         self._log = RateLimitedLogger(logger)
@@ -197,7 +217,7 @@ class StreamLocator:
         async def wait() -> list[Pid]:
             servers: list[Pid] = []
             while not servers:
-                servers = (await anext(changes)).members
+                servers = (await anext(changes)).members or self._draining_local_servers(name)
             return servers
 
         with trio.move_on_after(NO_SERVER_WARNING_DELAY):
@@ -209,6 +229,11 @@ class StreamLocator:
             self._list_served_streams(),
         )
         return await wait()
+
+    def _draining_local_servers(self, name: str) -> list[Pid]:
+        # The work that a draining node is finishing may need that node's own streams.
+        members = self._groups.scope(GROUP_SCOPE).members(draining_group(name))
+        return [pid for pid in members if pid.node.name == self._local]
 
     def _list_served_streams(self) -> str:
         names = []

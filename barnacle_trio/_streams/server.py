@@ -31,6 +31,7 @@ from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf import Atom, EncodeError, Limits, Pid, Reference
 from barnacle_trio.etf._encode import encode_bare, encode_list_of
 from .protocol import (
+    CANCELLED,
     DONE,
     DRAINING,
     ERROR,
@@ -40,6 +41,7 @@ from .protocol import (
     NEXT,
     NOT_THE_CALLER,
     UNKNOWN_REQUEST,
+    draining_group,
     stream_group,
 )
 
@@ -71,7 +73,8 @@ class _Stream:
         self.pending_calls = 0
         self.has_started = False  # Whether the generator has got a slot.
         self.has_ended = False
-        self.is_refused = False
+        # The last reply, unless the generator fails. Only a complete stream may end with ``done``.
+        self.ending: Any = (ERROR, CANCELLED)
 
         item_limits = replace(
             limits,
@@ -108,6 +111,7 @@ class StreamServer:
         self._slots = nullcontext() if max_concurrent is None else trio.Semaphore(max_concurrent)
         self._label = shorten(name)
         self._group = stream_group(name)
+        self._draining_group = draining_group(name)
         self._executor = executor
         self._tasks = SharedTasks(nursery)
         self._messaging = messaging
@@ -157,7 +161,9 @@ class StreamServer:
     async def started(self, process: Process) -> None:
         self.close()  # After a restart, the readers of the previous process are gone.
         self._process = process
-        if not self._work.drain_started.is_set():
+        if self._work.drain_started.is_set():
+            process.join_group(GROUP_SCOPE, self._draining_group)
+        else:
             process.join_group(GROUP_SCOPE, self._group)
             self._is_in_group = True
 
@@ -177,7 +183,8 @@ class StreamServer:
 
     async def cast(self, message: Any) -> None:
         match message:
-            case (Atom("stop"), Reference() as ref):
+            case (Atom("stop"), Reference() as ref) if ref in self._streams:
+                self._streams[ref].ending = DONE
                 self._close_stream(ref)
 
     async def info(self, message: Any) -> None:
@@ -188,6 +195,7 @@ class StreamServer:
         await self._work.drain_started.wait()
         if self._is_in_group:
             with suppress(trio.ClosedResourceError):  # The process is between two restarts.
+                self._process.join_group(GROUP_SCOPE, self._draining_group)
                 self._process.leave_group(GROUP_SCOPE, self._group)
 
         self._refuse_waiting_streams()
@@ -202,7 +210,7 @@ class StreamServer:
         unfinished = [stream for stream in self._streams.values() if not stream.has_ended]
         for stream in unfinished[self._max_concurrent :]:
             if not stream.has_started and stream.reader.node != self._process.pid.node:
-                stream.is_refused = True
+                stream.ending = (ERROR, DRAINING)
                 stream.scope.cancel("the node is draining")
 
     def _report_load(self) -> int:
@@ -275,6 +283,8 @@ class StreamServer:
                     await trio.lowlevel.checkpoint_if_cancelled()
                     stream.has_started = True
                     stream.failure = await self._executor.iterate((argument,), stream.buffer)
+                    if not stream.buffer.is_closed:
+                        stream.ending = DONE
         finally:
             stream.has_ended = True
             stream.buffer.finish()
@@ -315,10 +325,8 @@ class StreamServer:
             stream.pending_calls -= 1
 
         self._close_stream(ref)
-        if stream.is_refused:
-            return ERROR, DRAINING
         if stream.failure is None:
-            return DONE
+            return stream.ending
 
         kind = stream.failure.kind if stream.failure.kind in _KINDS else "error"
         return Atom(kind), stream.failure.reason

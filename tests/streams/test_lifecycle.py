@@ -13,8 +13,10 @@ from trio.testing import wait_all_tasks_blocked
 from barnacle_trio import Atom, ProcessDown, RemoteError, aio, in_process
 from barnacle_trio._execution import limit, process_executor, process_pool, thread_executor
 from barnacle_trio._streams import server
+from barnacle_trio.distribution._processes import table
 from barnacle_trio.testing import open_memory_nodes
 from tests.streams.test_streams import count, read, serving
+from tests.support.beam import COOKIE, unique
 from tests.support.memory_pairs import A, B
 from tests.support.process import KILL_SIGNAL, is_running, until, until_gone
 
@@ -121,6 +123,68 @@ async def test_draining_node_takes_no_streams(a, b, nursery, autojump_clock):
     assert error.reason is Atom("draining")
     assert await nursery.start(hold_open, b, ("idle", B)) == b"first"
     nursery.cancel_scope.cancel()
+
+
+async def test_draining_node_finds_its_own_stream(a, b, nursery, autojump_clock):
+    await nursery.start(b.serve_stream, "idle", Idle().items)
+    await nursery.start(hold_open, a, ("idle", B))
+    nursery.start_soon(b.drain, 60)
+    await wait_all_tasks_blocked()
+
+    with trio.fail_after(1):
+        assert await nursery.start(hold_open, b, "idle") == b"first"
+    with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+        await nursery.start(hold_open, a, "idle")
+    nursery.cancel_scope.cancel()
+
+
+async def test_cancelled_generator_does_not_pass_for_complete(a, b, monkeypatch):
+    async with serving(b, idle=Idle().items), b.open_mailbox() as box, a.open_mailbox() as other:
+        await a.connect(B)
+        for _ in range(20):
+            box.monitor(other.pid)
+        # The server cannot monitor the reader, so it cancels the generator.
+        monkeypatch.setattr(table, "MAX_LINKS_OR_MONITORS", 20)
+        _items, error = await read(a, ("idle", B), None)
+    assert type(error) is ProcessDown
+    assert error.reason is Atom("stream_cancelled")
+
+
+async def slow_count(to):
+    for number in range(to):
+        await trio.sleep(0.01)
+        yield number
+    await trio.sleep(0.01)
+
+
+async def collect(items):
+    return [item async for item in items]
+
+
+async def test_two_tasks_share_a_stream(a, b, autojump_clock):
+    received = []
+
+    async def take_all(items):
+        received.extend(await collect(items))
+
+    async with serving(b, count=slow_count), a.stream(("count", B), 6) as items:
+        with trio.fail_after(5):
+            async with trio.open_nursery() as readers:
+                readers.start_soon(take_all, items)
+                readers.start_soon(take_all, items)
+    assert sorted(received) == list(range(6))
+
+
+def test_two_asyncio_tasks_share_a_stream():
+    async def main():
+        async with aio.open_node(unique("shared"), cookie=COOKIE) as node:
+            serving = asyncio.create_task(node.serve_stream("count", slow_count))
+            async with asyncio.timeout(30), node.stream("count", 6) as items:
+                first, second = await asyncio.gather(collect(items), collect(items))
+            serving.cancel()
+        return first + second
+
+    assert sorted(asyncio.run(main())) == list(range(6))
 
 
 async def test_missing_server_is_logged(a, b, nursery, autojump_clock, caplog):
