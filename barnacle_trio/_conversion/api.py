@@ -8,6 +8,7 @@ from typing import Any, TypeVar, get_args, overload
 from barnacle_trio._errors import ConfigurationError
 from .base import Conversion, Style
 from .errors import ConversionError
+from .kinds import kinds_of
 
 __all__ = [
     "ConversionError",
@@ -16,6 +17,7 @@ __all__ = [
     "converter_for",
     "from_term",
     "register_conversion",
+    "term_kinds",
     "to_term",
 ]
 
@@ -48,11 +50,26 @@ class Converter:
 
 def converter_for(annotation: Any, style: Style = "elixir") -> Converter:
     """Return the converter for an annotation, or raise `ConfigurationError` if there is none."""
+    return Converter(_conversion_for(annotation, style))
+
+
+def term_kinds(
+    annotation: Any, style: Style = "elixir"
+) -> tuple[frozenset[str] | None, frozenset[str] | None]:
+    """Return the outermost kinds of term that an annotation may send, and those that it may accept.
+
+    Kinds are stable names such as ``"integer"`` and ``"map"``, and None stands for all of them. If
+    a sender's kinds and a receiver's kinds are disjoint, the receiver refuses every value.
+    """
+    return kinds_of(_conversion_for(annotation, style))
+
+
+def _conversion_for(annotation: Any, style: Style) -> Conversion:
     from .registry import conversion_for
 
     if style not in get_args(Style):
         raise ConfigurationError(f"style must be 'elixir' or 'gleam', got {style!r}")
-    return Converter(conversion_for(annotation, style))
+    return conversion_for(annotation, style)
 
 
 def to_term(value: object, type: Any = Any, *, style: Style = "elixir") -> Any:  # noqa: A002

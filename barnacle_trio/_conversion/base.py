@@ -32,7 +32,8 @@ class Conversion:
       dump: converts a value to a term.
       load: converts a term to a value.
       classes: the classes of the values.
-      shapes: the terms that ``dump`` returns. ``load`` may accept more.
+      shapes: the terms that ``dump`` returns.
+      also_loads: the classes of other terms, some of which ``load`` accepts.
       delegates: conversions whose terms ``dump`` returns too, such as the members of a union.
       unchanged: a class whose instances are their own terms, so that loops can skip the call.
       is_literal: whether the annotation is a `Literal`.
@@ -46,6 +47,7 @@ class Conversion:
     load: Convert
     classes: Set[type] = frozenset()
     shapes: Set[Shape] = frozenset()
+    also_loads: Set[type] = frozenset()
     delegates: Sequence[Conversion] = ()
     unchanged: type | None = None
     is_literal: bool = False

@@ -70,4 +70,5 @@ def literal_conversion(annotation: Any, resolver: Resolver) -> Conversion:
             return term.name
         raise mismatch(name, term)
 
-    return Conversion(name, dump, load, classes, set(values), is_literal=True)
+    also_loads = {Atom} if str in classes else set()
+    return Conversion(name, dump, load, classes, set(values), also_loads, is_literal=True)

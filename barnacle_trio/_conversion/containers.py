@@ -156,7 +156,7 @@ def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) ->
         items = convert_items(item.load, term)
         return items if arrives_as is list else arrives_as(items)
 
-    return Conversion(name, dump, load, {arrives_as}, {(list,)})
+    return Conversion(name, dump, load, {arrives_as}, {(list,)}, {arrives_as})
 
 
 def list_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -225,7 +225,7 @@ def dict_conversion(annotation: Any, resolver: Resolver) -> Conversion:
         pairs = term.items() if is_map(term) else term
         return load_dict(key.load_key or key.load, item.load, pairs)
 
-    return Conversion(name, dump, load, {dict}, {(dict,)})
+    return Conversion(name, dump, load, {dict}, {(dict,)}, {list})
 
 
 def _is_keyword_list(term: Any) -> bool:

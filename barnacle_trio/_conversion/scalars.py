@@ -141,9 +141,9 @@ def _load_float(term: Any) -> float:
 def float_conversion(_annotation: Any, resolver: Resolver) -> Conversion:
     shapes: set[Shape] = {(float,)}
     if resolver.style == "gleam":
-        return Conversion("float", _dump_finite_float, _load_float, {float}, shapes)
+        return Conversion("float", _dump_finite_float, _load_float, {float}, shapes, {int, Atom})
     shapes |= {(Atom, atom) for atom in NON_FINITE_FLOATS}
-    return Conversion("float", dump_float, _load_float, {float}, shapes)
+    return Conversion("float", dump_float, _load_float, {float}, shapes, {int})
 
 
 def _dump_uuid(value: Any) -> bytes:
@@ -188,7 +188,7 @@ def path_conversion(cls: type[PurePath], _resolver: Resolver) -> Conversion:
 
 CONVERSIONS: dict[Any, Conversion] = {
     NoneType: Conversion("None", _check_none, _check_none, {NoneType}, {(NoneType,)}),
-    str: Conversion("str", dump_str, load_str, {str}, {(bytes,)}),
+    str: Conversion("str", dump_str, load_str, {str}, {(bytes,)}, {Atom}),
     bytes: Conversion("bytes", _dump_bytes, _load_bytes, {bytes}, {(bytes,)}, unchanged=bytes),
     Atom: Conversion("Atom", _dump_atom, _load_atom, {Atom}, {(Atom,)}),
     UUID: Conversion("UUID", _dump_uuid, _load_uuid, {UUID}, {(bytes,)}),
