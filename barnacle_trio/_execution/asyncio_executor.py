@@ -14,6 +14,7 @@ from .containment import call_contained
 from .executor import Encoder, Executor
 from .failure import Failure
 from .item_buffer import ItemBuffer
+from .running import track_coroutine
 from .shared_tasks import SharedTasks
 
 T = TypeVar("T")
@@ -43,10 +44,12 @@ class AsyncioExecutor(Executor):
         return failure
 
     async def _call(self, args: Sequence[Any]) -> Any:
+        _track_current_task()
         result = await self._function(*args)
         return result if self.encode is None else self.encode(result)
 
     async def _produce(self, args: Sequence[Any], buffer: ItemBuffer) -> None:
+        _track_current_task()
         has_changed = asyncio.Event()
         buffer.wake_producer = has_changed.set
 
@@ -129,6 +132,11 @@ async def _keep_loop_running(function: Callable[..., Coroutine[Any, Any, T]], ar
         raise
     except BaseException as error:
         raise Contained(error) from error
+
+
+def _track_current_task() -> None:
+    if (task := asyncio.current_task()) is not None:
+        track_coroutine(task.get_coro())
 
 
 def _is_current_loop(loop: asyncio.AbstractEventLoop) -> bool:

@@ -22,6 +22,7 @@ import trio
 from barnacle_trio._util.user_code import run_in_disposable_task
 from .failure import Failure
 from .item_buffer import ItemBuffer
+from .running import track_coroutine
 from .shared_tasks import SharedTasks, first_step
 
 CANCELLED: Any = object()  # The result of a submitted call that was cancelled.
@@ -144,6 +145,7 @@ class Submission:
             self._finish(CANCELLED)
             return None
 
+        context.run(track_coroutine, coroutine)
         try:
             rest = first_step(coroutine, context)
         except StopIteration as stop:

@@ -15,6 +15,7 @@ from barnacle_trio.etf._encode import pre_encode
 from .executor import Encoder, Executor
 from .process_executor import InProcess, ProcessExecutor
 from .process_pool import ProcessPool
+from .running import RunningCalls
 from .shared_tasks import SharedTasks
 from .task_executor import TaskExecutor
 from .thread_executor import ThreadExecutor
@@ -38,6 +39,7 @@ class Executors:
     """Creates the executors of one node, which share its tasks, threads and processes."""
 
     def __init__(self, nursery: trio.Nursery, limits: Limits) -> None:
+        self.running = RunningCalls()
         self.threads = ThreadPool()
         self._tasks = SharedTasks(nursery)
         self._processes = ProcessPool(nursery.start_soon)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import Context
 
 import trio
@@ -22,14 +23,13 @@ class CapacityLimit:
     Args:
       capacity: the number of slots.
       what: what the slots are, in the plural, for the log.
-      extra_capacity: called if no slot was released for `CHECK_INTERVAL`. It returns the number of
-        slots to add until no caller waits any more.
+      extra_capacity: called if no slot was released for `CHECK_INTERVAL`, with the number of slots
+        that it has added so far. It returns how many more to add until no caller waits any more.
     """
 
     def __init__(
-        self, capacity: int, what: str, extra_capacity: Callable[[], int] = lambda: 0
+        self, capacity: int, what: str, extra_capacity: Callable[[int], int] = lambda _added: 0
     ) -> None:
-        self._capacity = capacity
         self._resource_name = what
         self._extra_capacity = extra_capacity
         self._limiter = trio.CapacityLimiter(capacity)
@@ -80,21 +80,32 @@ class CapacityLimit:
             self._releases += 1
             self._limiter.release_on_behalf_of(holder)
 
+    @contextmanager
+    def extra_slot(self) -> Iterator[None]:
+        """Add a slot during the block. Leaving it never waits, so the limit may be exceeded."""
+        self._limiter.total_tokens += 1
+        try:
+            yield
+        finally:
+            self._limiter.total_tokens -= 1
+
     async def _monitor(self) -> None:
         has_logged = False
+        added_slots = 0
         while self._waiters:
             releases = self._releases
             await trio.sleep(CHECK_INTERVAL)
             if not self._waiters:
                 break
 
-            extra_slots = self._extra_capacity() if self._releases == releases else 0
+            extra_slots = self._extra_capacity(added_slots) if self._releases == releases else 0
             if extra_slots > 0:
                 self._limiter.total_tokens += extra_slots
+                added_slots += extra_slots
             elif not has_logged:
                 has_logged = self._log_long_wait()
 
-        self._limiter.total_tokens = self._capacity
+        self._limiter.total_tokens -= added_slots
         self._is_monitored = False
 
     def _log_long_wait(self) -> bool:

@@ -13,6 +13,7 @@ from .containment import call_contained
 from .executor import Encoder, Executor
 from .failure import Failure
 from .item_buffer import ItemBuffer
+from .running import track_coroutine
 from .shared_tasks import TIME_SLICE, SharedTasks
 
 
@@ -45,11 +46,15 @@ async def copy_async_items(iterable: AsyncIterable[Any], buffer: ItemBuffer) -> 
     """Put the items of an async iterable into a buffer, and close the iterable afterwards."""
     iterator = aiter(iterable)
     try:
-        await _copy(iterator, buffer)
+        copying = _copy(iterator, buffer)
+        track_coroutine(copying)
+        await copying
     finally:
         closable = iterable if hasattr(iterable, "aclose") else iterator
         if hasattr(closable, "aclose"):
-            await closable.aclose()  # noqa: ASYNC102 - clean-up is cancelled like any user code
+            closing = closable.aclose()
+            track_coroutine(closing)
+            await closing  # noqa: ASYNC102 - clean-up is cancelled like any user code
 
 
 async def _copy(iterator: AsyncIterator[Any], buffer: ItemBuffer) -> None:

@@ -27,6 +27,7 @@ from .executor import CANCELLED, CallSpec, Encoder, Executor, Submission
 from .failure import Failure
 from .item_buffer import ItemBuffer, check_yields_items
 from .limit import CapacityLimit
+from .running import track_thread
 from .shared_tasks import SharedTasks
 from .task_executor import copy_async_items
 from .thread_pool import NOT_RUN, VERY_SLOW, DedicatedThread, ThreadCall, ThreadPool, Unfinished
@@ -109,7 +110,8 @@ class ThreadExecutor(Executor):
     def call_blocking(self, args: Sequence[Any]) -> Any:
         """Call the function in this thread. Return its result, a `Failure` or `Unfinished`."""
         try:
-            result = self._function(*args)
+            with track_thread(self.pool.limit):
+                result = self._function(*args)
             if isawaitable(result):
                 return Unfinished(awaitable=result)
             return result if self.encode is None else self.encode(result)
@@ -184,7 +186,8 @@ class ThreadExecutor(Executor):
 
         def run() -> Any:
             try:
-                return work(source, buffer)
+                with track_thread():
+                    return work(source, buffer)
             except BaseException as error:  # noqa: ASYNC103 - raised again in the event loop
                 is_misplaced = self._is_no_loop_error(error)
                 errors.append(needs_async_def(self._function, error) if is_misplaced else error)

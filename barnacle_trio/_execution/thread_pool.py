@@ -10,19 +10,21 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from queue import Empty, SimpleQueue
 from time import perf_counter
+from types import FrameType
 from typing import Any, Protocol
 
 import trio
 from sniffio import current_async_library_cvar
 
+from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio._util.mock_clock import follow_real_time, has_mock_clock
+from barnacle_trio._util.stacks import thread_frames
 from .limit import CapacityLimit
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -46,7 +48,7 @@ _CALLS_BEFORE_HANDOFF_RETRY = 20  # Calls without a blocking handoff after a tim
 
 NOT_RUN: Any = object()  # The result of a call that the thread has skipped.
 
-_FROM_THREAD_FUNCTIONS = (trio.from_thread.run, trio.from_thread.run_sync)
+_FROM_THREAD_CODES = (trio.from_thread.run.__code__, trio.from_thread.run_sync.__code__)
 
 
 class BlockingFunction(Protocol):
@@ -428,7 +430,7 @@ class ThreadPool:
     def __init__(self) -> None:
         self._dedicated: set[DedicatedThread] = set()
         self._has_logged_dedicated_limit = False
-        self._limit = CapacityLimit(
+        self.limit = CapacityLimit(
             SOFT_THREAD_LIMIT, "threads for functions that are not async", self._count_rescuable
         )
         self._slow_threads: dict[object, int] = {}  # The thread identifiers, by slot holder.
@@ -442,7 +444,7 @@ class ThreadPool:
         if not function.slowness:
             return True
         # A function that was late once may well be quick, so it does not wait behind slow ones.
-        return function.slowness <= VERY_SLOW and not self._limit.has_free_slot
+        return function.slowness <= VERY_SLOW and not self.limit.has_free_slot
 
     @trio.lowlevel.enable_ki_protection  # An interrupted handoff would lose the call's result.
     def put(self, call: ThreadCall) -> None:
@@ -470,7 +472,7 @@ class ThreadPool:
             results.append(function.call_blocking(args))
             record_duration(function, perf_counter() - start)
 
-        await self._limit.acquire(holder, function.name)
+        await self.limit.acquire(holder, function.name)
         has_ended = trio.Event()
         follow_real_time(has_ended.is_set)
         try:
@@ -506,7 +508,7 @@ class ThreadPool:
 
     def _release(self, holder: object) -> None:
         self._slow_threads.pop(holder, None)
-        self._limit.release(holder)
+        self.limit.release(holder)
 
     async def _watch(self) -> None:
         """Watch the shared thread while it is busy, and replace it if a call runs too long."""
@@ -528,7 +530,7 @@ class ThreadPool:
         old_thread = self._shared
         self._shared = self._new_shared_thread()
         self._slow_threads[old_thread] = old_thread.ident
-        self._limit.try_acquire(old_thread, slow_call.function.name)
+        self.limit.try_acquire(old_thread, slow_call.function.name)
 
         for call in old_thread.stop():
             if call.function.slowness > VERY_SLOW:
@@ -539,25 +541,26 @@ class ThreadPool:
         old_thread.deliver()
         slow_call.send_notification()
 
-    def _count_rescuable(self) -> int:
+    def _count_rescuable(self, already_added: int) -> int:
         """Return how many threads to allow beyond the limit, to break a possible deadlock.
 
-        One is added for each thread that is blocked in `trio.from_thread`, because that thread may
+        One is added for each thread that is waiting for an event loop, because that thread may
         be waiting for a call that cannot get a thread. `HARD_THREAD_LIMIT` caps the total.
         """
         frames = sys._current_frames()
         idents = tuple(self._slow_threads.values())
-        blocked_thread_count = sum(_waits_for_event_loop(frames.get(ident)) for ident in idents)
-        return min(blocked_thread_count, HARD_THREAD_LIMIT - int(self._limit.total))
+        blocked_thread_count = sum(
+            any(map(_waits_for_event_loop, thread_frames(frames.get(ident)))) for ident in idents
+        )
+        return min(blocked_thread_count, HARD_THREAD_LIMIT - SOFT_THREAD_LIMIT - already_added)
 
 
-def _waits_for_event_loop(innermost_frame: Any) -> bool:
-    """Return whether a thread is inside `trio.from_thread.run` or ``run_sync``."""
-    if innermost_frame is None:
-        return False
-
-    codes = [getattr(function, "__code__", None) for function in _FROM_THREAD_FUNCTIONS]
-    return any(frame.f_code in codes for frame, _line in traceback.walk_stack(innermost_frame))
+def _waits_for_event_loop(frame: FrameType) -> bool:
+    """Return whether a frame belongs to one of the ways in which a thread can call a node."""
+    module = frame.f_globals.get("__name__")
+    if module == "concurrent.futures._base":  # The result of `asyncio.run_coroutine_threadsafe`.
+        return is_in_asyncio_loop()
+    return module == "barnacle_trio.blocking._operation" or frame.f_code in _FROM_THREAD_CODES
 
 
 class DedicatedThread:

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from typing import Protocol
 
+from barnacle_trio._execution.running import thread_released
 from barnacle_trio._util.task_context import held_locks
 from .protocol import Level
 
@@ -51,7 +52,8 @@ async def slot_released() -> AsyncIterator[None]:
         return
 
     job.release_slot(holds_lock=bool(held_locks.get()))
-    try:
-        yield
-    finally:
-        await job.reacquire_slot(holds_lock=bool(held_locks.get()))  # noqa: ASYNC102 - it shields
+    with thread_released():
+        try:
+            yield
+        finally:
+            await job.reacquire_slot(holds_lock=bool(held_locks.get()))  # noqa: ASYNC102 - shields

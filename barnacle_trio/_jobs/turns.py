@@ -9,6 +9,7 @@ import trio
 
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.running import RunningCall, RunningCalls, current_call
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._util.task_context import held_locks
 from barnacle_trio.etf import Limits
@@ -55,12 +56,13 @@ def _encode_item(result: Any, limits: Limits) -> Payload | Failure:
         return Failure.capture(error)
 
 
-class _FunctionCall:
+class _FunctionCall(RunningCall):
     """One call of the job function: a single job, or a batch."""
 
     __slots__ = ("_turn", "is_over", "requests")
 
-    def __init__(self, turn: RunningTurn, requests: list[JobRequest]) -> None:
+    def __init__(self, name: str, turn: RunningTurn, requests: list[JobRequest]) -> None:
+        super().__init__(name)
         self._turn = turn
         self.requests = requests
         self.is_over = False
@@ -75,6 +77,7 @@ class _FunctionCall:
 
     def enter_context(self) -> None:
         current_job.set(self)
+        current_call.set(self)
         held_locks.set(set())
 
     def release_slot(self, *, holds_lock: bool) -> None:
@@ -91,6 +94,8 @@ class RunningTurn:
         self,
         turn: Turn,
         *,
+        name: str,
+        running: RunningCalls,
         listener: TurnListener,
         scheduler: Scheduler,
         executor: Executor,
@@ -98,11 +103,13 @@ class RunningTurn:
         is_batched: bool,
     ) -> None:
         self._turn = turn
+        self._running = running
         self._listener = listener
         self._scheduler = scheduler
         self._function_takes_batches = is_batched
 
-        self._calls = [_FunctionCall(self, group) for group in _group(turn.requests, is_batched)]
+        groups = _group(turn.requests, is_batched)
+        self._calls = [_FunctionCall(name, self, group) for group in groups]
         self._completed = 0
         # The results of short jobs are sent together, at the end of the turn.
         self._defers_results = not is_batched
@@ -110,6 +117,7 @@ class RunningTurn:
         self._nested_waits = 0
         self._slot_waiters = trio.lowlevel.ParkingLot()
 
+        running.add(self._calls[0])
         listener.count_running(len(self._calls[0].requests))
         prepared = [self._prepare(call, context) for call in self._calls]
         self._submission = executor.submit_serial(prepared, self._on_done)
@@ -127,6 +135,7 @@ class RunningTurn:
         for index in range(self._completed, len(self._calls)):
             call = self._calls[index]
             if request in call.requests and call.is_cancelled:
+                self._running.mark_cancelled(call)
                 self._submission.cancel(index)
                 self._slot_waiters.unpark_all()
 
@@ -145,6 +154,9 @@ class RunningTurn:
         call = self._calls[index]
         call.is_over = True
         self._completed += 1
+        self._running.remove(call)
+        if self._completed < len(self._calls):
+            self._running.add(self._calls[self._completed])
 
         if self._function_takes_batches:
             for request, item in zip(call.requests, _split(result, call), strict=True):

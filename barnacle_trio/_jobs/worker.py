@@ -165,6 +165,7 @@ class JobWorker:
         self._executor = executors.create(
             options.function, encode=partial(encode_result, limits=self._limits)
         )
+        self._running_calls = executors.running
         self._context = copy_context()
         self._context.run(is_serving_peer.set, True)
         self._failure_kinds = CrashDeduplicator()
@@ -538,6 +539,8 @@ class JobWorker:
     def start_turn(self, turn: Turn) -> None:
         self._turns[turn] = RunningTurn(
             turn,
+            name=self._options.name,
+            running=self._running_calls,
             listener=self,
             scheduler=self._scheduler,
             executor=self._executor,

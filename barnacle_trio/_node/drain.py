@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import logging
 import math
+from itertools import islice
 from typing import Protocol
 
 import trio
 
+from barnacle_trio._execution.executors import Executors
+from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._global.cluster import ClusterServices
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import Overview
@@ -23,6 +26,7 @@ logger = logging.getLogger("barnacle_trio.node")
 # Seconds that the port mapper has to release the node's name. A port mapper that is embedded in
 # this process has the same time to hand over to its successor.
 WITHDRAW_TIMEOUT = 3.0
+MAX_LOGGED_CALLS = 10
 
 
 class Drainable(Protocol):
@@ -35,6 +39,7 @@ class Drainable(Protocol):
     dialler: Dialler
     handshake_server: HandshakeServer
     processes: Processes
+    executors: Executors
     cluster: ClusterServices
     overview: Overview
 
@@ -90,6 +95,7 @@ class Drain:
             node.cluster.work.cancel()
             if self._calls:
                 logger.warning("%s is leaving; unanswered calls: %d", node.name, len(self._calls))
+                self._log_running_calls()
             self._calls.refuse()  # Replies can no longer reach the callers.
             node.processes.signals.flush_notifications()
             await node.manager.say_goodbye()
@@ -103,6 +109,23 @@ class Drain:
         node.manager.closed = True
         await trio.sleep(DRAIN_CANCEL_DELAY)
         node.close()
+
+    def _log_running_calls(self) -> None:
+        """Log the oldest call of each function that has outlasted the grace period."""
+        oldest: dict[str, RunningCall] = {}
+        for call in self._node.executors.running:
+            oldest.setdefault(call.name, call)
+
+        for call in islice(oldest.values(), MAX_LOGGED_CALLS):
+            consequence = "It is cancelled"
+            if call.thread is not None:
+                consequence = "A thread cannot be interrupted, so closing the node waits for it"
+            logger.warning(
+                "[%s] the grace period ended during a call: %s. %s",
+                self._node.name,
+                call.describe(),
+                consequence,
+            )
 
     async def _release_name(self) -> None:
         await trio.lowlevel.checkpoint()

@@ -121,7 +121,11 @@ class Runtime:
 
         # Step 4: status and metrics.
         self.view = StatusCollector(
-            self.manager, self.processes, network, get_members=self._get_members
+            self.manager,
+            self.processes,
+            network,
+            self.executors.running,
+            get_members=self._get_members,
         )
         self.overview = self.view.overview
         self.status_service = StatusService(

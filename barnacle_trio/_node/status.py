@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from barnacle_trio import __version__
+from barnacle_trio._execution.running import RunningCalls
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import CONDITION_ORDER, headline
 from barnacle_trio._status.journal import MAX_EVENTS
@@ -62,6 +63,7 @@ class StatusCollector:
         manager: ConnectionManager,
         processes: Processes,
         network: Network,
+        running: RunningCalls,
         *,
         get_members: Callable[[], frozenset[NodeName]],
     ) -> None:
@@ -71,6 +73,7 @@ class StatusCollector:
         self._peers = manager.peers
         self._processes = processes
         self._network = network
+        self._running = running
         # Returns the connected nodes that share our global names.
         self._get_members = get_members
 
@@ -187,7 +190,12 @@ class StatusCollector:
         return NodeStatus(
             at=utc(wall),
             headline=headline(
-                peers.values(), barnacles, now=utc(wall), left=left, left_out=left_out
+                peers.values(),
+                barnacles,
+                now=utc(wall),
+                left=left,
+                left_out=left_out,
+                stuck_calls=[call.describe() for call in self._running if call.is_stuck],
             ),
             node=NodeInfo(
                 name=overview.node,

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from barnacle_trio._names import NodeName
 from barnacle_trio._platform.processes import after_fork_in_child
 from barnacle_trio._platform.sockets import send_from_thread
+from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, package_of
 from barnacle_trio.distribution._connections.peers import PeerTable
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -31,8 +32,6 @@ MAX_KEEPALIVE_TIME = 60.0
 # Seconds between two checks by the watchdog thread.
 CHECK_INTERVAL = 0.5
 MAX_LOGGED_FRAMES = 4
-# Frames from these packages are not blamed for blocking the loop.
-_FRAMEWORK_PACKAGES = {"trio", "outcome", "asyncio", "barnacle_trio"}
 
 
 class LoopStall(NamedTuple):
@@ -133,8 +132,7 @@ def _describe_stack(frame: FrameType | None) -> str:
     frames: list[str] = []
     while frame is not None:
         code = frame.f_code
-        module = frame.f_globals.get("__name__", "")
-        if module.partition(".")[0] not in _FRAMEWORK_PACKAGES:
+        if package_of(frame) not in FRAMEWORK_PACKAGES:
             frames.append(f"{code.co_qualname} ({code.co_filename}:{frame.f_lineno})")
         elif frames:
             break  # The remaining frames belong to the event loop.

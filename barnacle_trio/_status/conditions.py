@@ -30,6 +30,7 @@ LEFT_GRACE_PERIOD = 300.0
 # Seconds after which a lost peer or failing discovery is reported as needing attention.
 ATTENTION_DELAY = 300.0
 MAX_FINDINGS = 20
+MAX_CALL_FINDINGS = 5  # Stuck calls must not crowd out the findings about peers.
 
 # Each phrase follows the name of a peer.
 _LOSS_PHRASES: dict[str | None, str] = {
@@ -178,6 +179,7 @@ def headline(
     now: datetime,
     left: bool = False,
     left_out: Mapping[Condition, int] = MappingProxyType({}),
+    stuck_calls: Sequence[str] = (),
 ) -> Headline:
     """Summarize the state of the cluster in one sentence and a list of findings.
 
@@ -187,6 +189,7 @@ def headline(
       now: the time of the status.
       left: whether the node is leaving or has left. A node that has left has no barnacles.
       left_out: the number of peers that ``peers`` omits, by condition.
+      stuck_calls: descriptions of the calls that still run long after they were cancelled.
     """
     if left and not barnacles:
         return Headline("stopped", _STOPPED_HEADLINES["closed"])
@@ -199,7 +202,11 @@ def headline(
     discovery_findings = list(_discovery_findings(barnacles))
     crash_findings = list(_crash_findings(barnacles, now))
     peer_findings = filter(None, map(_peer_finding, relevant))
-    findings = [*discovery_findings, *crash_findings, *peer_findings]
+    call_findings = (
+        StatusFinding(None, None, f"a cancelled call still holds its slot: {one_line(call, 400)}")
+        for call in stuck_calls[:MAX_CALL_FINDINGS]
+    )
+    findings = [*discovery_findings, *crash_findings, *call_findings, *peer_findings]
 
     if discovery_findings:
         problem: str | None = "discovery is failing"
@@ -218,6 +225,8 @@ def headline(
         needing_attention = _count(counts, MISSING)
 
     level, text = _summarize(counts, needing_attention, barnacles, problem)
+    if count := len(stuck_calls):  # The level is about connections, and sets exit codes.
+        text += "; 1 call is stuck" if count == 1 else f"; {count} calls are stuck"
     omitted_findings = max(0, len(findings) - MAX_FINDINGS) + _count(left_out, MISSING)
     return Headline(level, text, tuple(findings[:MAX_FINDINGS]), omitted_findings)
 
