@@ -25,6 +25,8 @@ from barnacle_trio._util.callables import function_name
 _P = ParamSpec("_P")
 T = TypeVar("T")
 
+_MARK = "_runs_on_asyncio"
+
 
 @overload
 def in_asyncio(function: Callable[_P, Coroutine[Any, Any, T]]) -> Callable[_P, Awaitable[T]]: ...
@@ -60,7 +62,15 @@ def in_asyncio(function: Any) -> Any:
 
     # A node that is given the wrapper itself bypasses it, and runs the function directly.
     register_wrapper(wrapper, function, partial(AsyncioExecutor, loop))
+    setattr(wrapper, _MARK, True)
     return wrapper
+
+
+def runs_on_asyncio(function: object) -> bool:
+    """Return whether a function comes from `in_asyncio`, or is a `partial` of such a function."""
+    if isinstance(function, partial):
+        return runs_on_asyncio(function.func)
+    return hasattr(function, _MARK)
 
 
 def _wrap_methods(handler: object) -> SimpleNamespace:
