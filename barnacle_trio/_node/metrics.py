@@ -213,6 +213,8 @@ class MetricsWriter:
         self._activated = trio.Event()
         self._was_read = False
         self._loop_is_blocked = False
+        # None until the node has closed. Then the last measurement, if there ever was a reader.
+        self.final_metrics: tuple[Metric, ...] | None = None
 
     def read(self) -> tuple[Metric, ...]:
         """Return the latest metrics, and restart the periodic refresh if it has stopped."""
@@ -247,6 +249,9 @@ class MetricsWriter:
                 self._activated = trio.Event()
                 self._is_current.clear()
         finally:
+            if self._latest_metrics:
+                self._refresh()
+            self.final_metrics = self._latest_metrics
             self._latest_metrics = ()
             self._is_current.set()
 

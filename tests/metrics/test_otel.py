@@ -1,0 +1,71 @@
+"""OpenTelemetry instruments while nodes close and reopen."""
+
+import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+
+from barnacle_trio import ConnectError, metrics
+from barnacle_trio.metrics import _otel
+from barnacle_trio.testing import MemoryNetwork
+
+
+class Telemetry:
+    def __init__(self):
+        self.readers = [InMemoryMetricReader(), InMemoryMetricReader()]
+        self.provider = MeterProvider(self.readers, shutdown_on_exit=False)
+
+    def observe(self, node):
+        metrics.observe(node, self.provider.get_meter("app"))
+
+    def failed_dials(self, reader=0):
+        """Collect the metrics, and return one counter, or None if it is not reported."""
+        data = self.readers[reader].get_metrics_data()
+        for metric in data.resource_metrics[0].scope_metrics[0].metrics if data else ():
+            for point in metric.data.data_points:
+                if (metric.name, point.attributes) == ("barnacle.dials", {"result": "unreachable"}):
+                    return point.value
+        return None
+
+
+def open_node():
+    return MemoryNetwork().open_node("a@memory")
+
+
+async def fail_to_dial(node):
+    with pytest.raises(ConnectError):
+        await node.connect("absent@memory")
+
+
+async def test_last_values_are_exported_after_close(autojump_clock, monkeypatch):
+    telemetry = Telemetry()
+    async with open_node() as node:
+        telemetry.observe(node)
+        await fail_to_dial(node)
+
+    assert [telemetry.failed_dials(reader) for reader in (0, 1)] == [1, 1]
+
+    monkeypatch.setattr(_otel, "FINAL_EXPORT_SECONDS", -1)
+    assert telemetry.failed_dials() is None
+
+
+async def test_reopened_node_continues_counters(autojump_clock, caplog):
+    telemetry = Telemetry()
+    for total in range(3):
+        async with open_node() as node:
+            telemetry.observe(node)
+            assert telemetry.failed_dials() == total
+            await fail_to_dial(node)
+
+    assert not [record for record in caplog.records if record.name.startswith("opentelemetry")]
+
+
+async def test_second_node_takes_over_when_first_closes(autojump_clock):
+    telemetry = Telemetry()
+    async with open_node() as second:
+        await fail_to_dial(second)
+        async with open_node() as first:
+            telemetry.observe(first)
+            telemetry.observe(second)
+            assert telemetry.failed_dials() == 0
+
+        assert telemetry.failed_dials() == 1
