@@ -12,4 +12,6 @@ side       core             process
 submitter  `dispatcher.py`  `submitter.py`
 worker     `scheduler.py`   `worker.py`
 =========  ===============  ==============
+
+Jobs reach a worker through `sessions.py` or `plain_calls.py`, and run in `turns.py`.
 """

@@ -207,3 +207,11 @@ class Endpoint:
         finally:
             del self._unsent[connection]
             self.wake()
+
+
+def node_of(pid: Pid) -> NodeName | None:
+    """Return the name of a process's node, or None if the name in the pid is invalid."""
+    try:
+        return NodeName(pid.node.name)
+    except ValueError:
+        return None

@@ -188,6 +188,11 @@ class Scheduler:
         """The number of turns whose grants are neither answered nor overdue."""
         return len(self._grant_deadlines)
 
+    def accepts(self, lane: Lane) -> bool:
+        """Return whether jobs from a lane may still start."""
+        # A draining node accepts local jobs, because the work it is finishing may submit them.
+        return not self._is_draining or lane.node == self._local
+
     # -- reservations -----------------------------------------------------------------------------
 
     def reserve(self, reservation: Reservation, demand: int) -> None:
@@ -207,7 +212,7 @@ class Scheduler:
             self._output.refuse(requests)
             return
 
-        if len(requests) > grant.max_jobs or not self._accepts(reservation.lane):
+        if len(requests) > grant.max_jobs or not self.accepts(reservation.lane):
             self._output.refuse(requests)
             requests = []
 
@@ -279,7 +284,7 @@ class Scheduler:
 
         self._is_draining = True
         requests = [item for item in self._queue if isinstance(item, JobRequest)]
-        self._refuse_queued(request for request in requests if not self._accepts(request.lane))
+        self._refuse_queued(request for request in requests if not self.accepts(request.lane))
 
     # -- running turns ----------------------------------------------------------------------------
 
@@ -459,11 +464,7 @@ class Scheduler:
             return False
         if lane.node in self._stalled_nodes:
             return False
-        return self._accepts(lane) and not self._output.is_congested(lane.node)
-
-    def _accepts(self, lane: Lane) -> bool:
-        # A draining node accepts local jobs, because the work it is finishing may submit them.
-        return not self._is_draining or lane.node == self._local
+        return self.accepts(lane) and not self._output.is_congested(lane.node)
 
     def _resume_now(self, turn: Turn) -> None:
         self._end_suspension(turn)
@@ -488,7 +489,7 @@ class Scheduler:
         is_full = (
             self.queued_requests >= MAX_QUEUED_REQUESTS or self._queued_bytes >= MAX_QUEUED_BYTES
         )
-        if is_full or not self._accepts(request.lane):
+        if is_full or not self.accepts(request.lane):
             self._output.refuse([request])
             return False
 

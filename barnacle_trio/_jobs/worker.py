@@ -5,19 +5,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextvars import copy_context
-from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
 from barnacle_trio._errors import ConfigurationError, ProcessExit
 from barnacle_trio._execution.executors import Executors
-from barnacle_trio._execution.failure import DETAILS_LIMITS, Failure
+from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.thread_executor import ThreadExecutor
 from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT
 from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._names import NodeName
 from barnacle_trio._util.callables import callable_problem
 from barnacle_trio._util.logs import CrashDeduplicator, RateLimitedLogger
 from barnacle_trio._util.task_context import is_serving_peer
@@ -27,31 +25,26 @@ from barnacle_trio.distribution._processes.inbox import Down, NodeLeft
 from barnacle_trio.distribution._processes.links import NOCONNECTION
 from barnacle_trio.distribution._processes.messaging import exit_reason
 from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
-from barnacle_trio.distribution._protocol.control import GEN_CALL, reference_from_tag, reply_to
-from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, Reference, decode, encode
-from barnacle_trio.etf._encode import as_binary, encode_bare
-from barnacle_trio.etf._terms import Encoded
+from barnacle_trio.distribution._protocol.pg import MAX_MEMBERSHIPS
+from barnacle_trio.etf import Atom, Pid, encode
 from . import protocol
 from .endpoint import Endpoint
-from .protocol import BUSY, ERROR, LOST, OK, SCOPE, Level
-from .scheduler import Grant, JobRequest, Lane, Reservation, Scheduler, Turn
+from .plain_calls import PlainCalls
+from .protocol import BUSY, ERROR, LOST, OK, SCOPE
+from .scheduler import Grant, JobRequest, Scheduler, Turn
+from .sessions import Session, Sessions
 from .turns import RunningTurn, encode_batch
 
 logger = logging.getLogger("barnacle_trio.messages")
 
-MAX_SESSIONS = 50_000
-# New jobs fail while this many jobs are waiting for nested jobs. Queueing them could deadlock.
-HARD_SUSPENDED_LIMIT = 10_000
 # A job in a thread keeps the thread while it waits for nested jobs, which may need threads too.
 # While this many jobs wait in threads, only nested jobs start.
 MAX_SUSPENDED_THREADS = HARD_THREAD_LIMIT // 4
 # Seconds between an exit signal and the start of the next process.
 RESTART_DELAY = 0.1
-
-_NO_LIMITS = Limits(max_bytes=2**40, max_elements=2**40)
-_NO_METADATA: dict[Atom, Any] = {}
-_SYSTEM = Atom("system")
+# A worker joins its groups once for each slot, as long as that leaves room in the node's table of
+# memberships. It takes at most half of what is left of this number, and always joins once.
+MAX_SLOT_MEMBERSHIPS = MAX_MEMBERSHIPS // 2
 
 
 class WorkerOptions(NamedTuple):
@@ -61,6 +54,7 @@ class WorkerOptions(NamedTuple):
     function: Callable[[Any], Any]
     slots: int
     batch: int
+    takes_plain_calls: bool = True  # Whether it joins the group that gen_server callers use.
 
 
 def worker_options(
@@ -113,40 +107,23 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
         await trio.sleep(RESTART_DELAY)
 
 
-@dataclass(eq=False, slots=True)
-class _SubmitterSession:
-    """A worker's state for one submitter that uses the job protocol."""
+class RequestOwner(Protocol):
+    """Where the outcome of a job goes: to a `Session`, or to a process that made a plain call."""
 
-    pid: Pid
-    node: NodeName
-    monitor: Reference
-    max_result_bytes: int
-    reservation: Reservation = field(init=False)
-    requests: dict[int, JobRequest] = field(default_factory=dict)
-    results: list[tuple[Any, ...]] = field(default_factory=list)  # Not sent yet.
-    result_bytes: int = 0
+    def finish(
+        self, request: JobRequest, status: Atom, payload: protocol.Payload, failure: Failure | None
+    ) -> None:
+        """Report the outcome of a job that has run."""
 
-
-class _PlainCaller(NamedTuple):
-    """A process that sent an ordinary ``gen_server`` call instead of using the job protocol."""
-
-    pid: Pid
-    tag: Any
-
-
-class _Demonitored(NamedTuple):
-    """A notice that a gen_server caller has removed its monitor, and so has stopped waiting.
-
-    The notice passes through the worker's inbox, so it cannot overtake the call that it cancels.
-    """
-
-    ref: Reference
+    def give_back(self, requests: list[JobRequest]) -> None:
+        """Report that jobs have not started, and will not."""
 
 
 class JobWorker:
-    """A worker process, which translates incoming messages into calls of its `Scheduler`.
+    """A worker process, which runs the turns that its `Scheduler` starts.
 
-    A restart creates a new instance with a new pid.
+    Jobs arrive through `Sessions` and `PlainCalls`. A restart creates a new instance, with a new
+    pid.
     """
 
     def __init__(
@@ -178,9 +155,6 @@ class JobWorker:
             local=processes.signals.local,
             max_suspended=MAX_SUSPENDED_THREADS if uses_threads else None,
         )
-        self._sessions: dict[Pid, _SubmitterSession] = {}
-        self._sessions_with_results: dict[_SubmitterSession, None] = {}
-        self._plain_calls: dict[Reference, set[JobRequest]] = {}  # By the caller's monitor.
         self._turns: dict[Turn, RunningTurn] = {}
         self._running_jobs = 0
         self._is_stepping = False
@@ -189,7 +163,10 @@ class JobWorker:
         self._turn_waiters = trio.lowlevel.ParkingLot()
 
         self._endpoint = Endpoint(processes, nursery, options.name)
-        self._endpoint.inbox.on_demonitor = self._on_demonitor
+        self._sessions = Sessions(self._endpoint, self._scheduler, self._limits, self._cancel)
+        self._plain_calls = PlainCalls(
+            self._endpoint, self._scheduler, processes, self._cancel, self._state
+        )
 
     async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
         """Serve until the process ends. Then cancel the running jobs, and wait for them."""
@@ -210,30 +187,32 @@ class JobWorker:
                         await self._turn_waiters.park()
 
     def _join(self, groups: Groups) -> None:
-        options = self._options
-        inbox = self._endpoint.inbox
+        def join(group: Any, jobs: int) -> None:
+            spare = (MAX_SLOT_MEMBERSHIPS - groups.scope(SCOPE).local_memberships) // 2
+            for _ in range(max(1, min(jobs, spare))):
+                groups.join(self._endpoint.inbox, SCOPE, group)
 
         # Join the job protocol's group first. Otherwise, a submitter could conclude that this
         # worker only answers ordinary gen_server calls.
-        for _ in range(options.slots * options.batch):
-            groups.join(inbox, SCOPE, protocol.queue_group(options.name))
+        options = self._options
+        join(protocol.queue_group(options.name), options.slots * options.batch)
 
         # Advertise one extra batch, so that gen_server callers can fill it while all slots are
         # busy.
-        batches = options.slots + 1 if options.batch > 1 else options.slots
-        for _ in range(batches * options.batch):
-            groups.join(inbox, SCOPE, protocol.plain_group(options.name))
+        if options.takes_plain_calls:
+            batches = options.slots + 1 if options.batch > 1 else options.slots
+            join(protocol.plain_group(options.name), batches * options.batch)
 
     def _stop(self, reason: Any) -> None:
         self._is_stopped = True
         for running_turn in self._turns.values():
             running_turn.shorten()
 
-        self._send_results()
-        for session in self._sessions.values():
+        self._sessions.send_results()
+        for session in self._sessions:
             requests = session.requests.values()
             self.refuse([request for request in requests if request.turn not in self._turns])
-            self._announce_closing(session)
+            session.announce_closing()
         self._endpoint.close(reason)
 
         for turn in list(self._turns):
@@ -243,17 +222,10 @@ class JobWorker:
     def _start_drain(self) -> None:
         self._is_draining = True
         self._scheduler.drain()
-        self._send_results()
-        for session in self._sessions.values():
-            if session.node != self._processes.signals.local:
-                self._announce_closing(session)
-
-    def _announce_closing(self, session: _SubmitterSession) -> None:
-        """Tell a submitter that jobs on their way here will not start, so that it can resend them.
-
-        All buffered results must have been sent, or their jobs would count as not started.
-        """
-        self._send(session, (protocol.CLOSING, list(session.requests)))
+        self._sessions.send_results()
+        for session in self._sessions:
+            if not self._scheduler.accepts(session.reservation.lane):
+                session.announce_closing()
 
     def _unfinished(self) -> int:
         """Count the running jobs, queued jobs and unsent messages, for which a drain waits."""
@@ -273,7 +245,7 @@ class JobWorker:
             for message in self._endpoint.take_messages():
                 self._handle_message(message, now)
 
-            self._send_results()
+            self._sessions.send_results()
             self._endpoint.set_deadline(self._scheduler.schedule(now))
             self._work.progressed()
         finally:
@@ -282,232 +254,19 @@ class JobWorker:
     def _handle_message(self, message: Any, now: float) -> None:
         opened = protocol.open_envelope(message)
         if opened is not None:
-            self._handle_command(*opened)
-            return
-
-        match message:
-            case _Demonitored(ref):
-                for request in self._plain_calls.pop(ref, ()):
-                    self._cancel(request)
-            case Down(ref=ref, item=pid, reason=reason):
-                session = self._sessions.get(pid)
-                if session is not None and session.monitor == ref:
-                    if reason is SYSTEM_LIMIT:  # The submitter lives, but cannot be monitored.
-                        self._send(session, (protocol.CLOSED, reason))
-                    self._close_session(session)
-            case tuple((label, tuple((Pid() as pid, tag)), request)):
-                if label is GEN_CALL:
-                    self._handle_plain_call(_PlainCaller(pid, tag), request, now)
-                elif label is _SYSTEM:
-                    self._handle_system_call(_PlainCaller(pid, tag), request)
+            self._sessions.handle_command(*opened)
+        elif type(message) is Down:
+            self._sessions.handle_down(message)
+        else:
+            self._plain_calls.handle_message(message, now)
 
     def _cancel(self, request: JobRequest) -> None:
         self._scheduler.cancel(request)
         if request.turn in self._turns:
             self._turns[request.turn].cancel(request)
 
-    # -- the job protocol -------------------------------------------------------------------------
-
-    def _handle_command(self, sender: Pid, command: tuple[Any, ...]) -> None:
-        session = self._sessions.get(sender)
-
-        match command:
-            case (protocol.OPEN, dict(options)):
-                if session is not None:
-                    self._close_session(session)
-                self._open_session(sender, options)
-        if session is None:
-            return
-
-        match command:
-            case (protocol.RUN, int() | None as grant, list(entries), int(demand)):
-                self._handle_run(session, grant, entries)
-                self._scheduler.reserve(session.reservation, demand)
-            case (protocol.RESERVE, int(demand)):
-                self._scheduler.reserve(session.reservation, demand)
-            case (protocol.CANCEL, int(key)) if key in session.requests:
-                self._cancel(session.requests.pop(key))
-
-    def _open_session(self, pid: Pid, options: dict[Any, Any]) -> None:
-        node = _node_of(pid)
-        if node is None:
-            return
-        if len(self._sessions) >= MAX_SESSIONS:
-            self._endpoint.send(pid, node, (protocol.CLOSED, SYSTEM_LIMIT))
-            return
-
-        level = options.get(protocol.LEVEL)
-        if level not in tuple(Level):
-            level = Level.TOP
-        max_bytes = options.get(protocol.MAX_BYTES)
-        if type(max_bytes) is not int:
-            max_bytes = self._limits.max_bytes
-
-        session = _SubmitterSession(pid, node, self._endpoint.monitor(pid, node), max_bytes)
-        session.reservation = Reservation(Lane(node, Level(level)), session)
-        self._sessions[pid] = session
-        if self._is_draining and node != self._processes.signals.local:
-            self._announce_closing(session)
-
-    def _close_session(self, session: _SubmitterSession) -> None:
-        del self._sessions[session.pid]
-        self._sessions_with_results.pop(session, None)
-        self._endpoint.demonitor(session.monitor)
-        self._scheduler.close(session.reservation)
-
-        for request in session.requests.values():
-            self._cancel(request)
-        session.requests.clear()
-
-    def _handle_run(
-        self, session: _SubmitterSession, grant: int | None, entries: list[Any]
-    ) -> None:
-        lane = session.reservation.lane
-        requests = []
-
-        for entry in entries:
-            if type(entry) is not tuple or len(entry) != 3:
-                continue
-            key, payload, metadata = entry
-            if type(key) is not int or type(payload) is not bytes or key in session.requests:
-                continue
-
-            if self._scheduler.suspended_turns >= HARD_SUSPENDED_LIMIT:
-                self._add_result(session, key, LOST, encode(SYSTEM_LIMIT))
-                continue
-
-            try:
-                argument = decode(payload, limits=self._limits)
-            except DecodeError:  # Another worker may have higher limits.
-                self._add_result(session, key, LOST, encode(SYSTEM_LIMIT))
-                continue
-
-            alone = type(metadata) is dict and metadata.get(protocol.ALONE) is True
-            request = JobRequest(lane, session, key, argument, len(payload), alone)
-            session.requests[key] = request
-            requests.append(request)
-
-        if grant is not None:
-            self._scheduler.answer(session.reservation, grant, requests)
-        else:
-            for request in requests:
-                self._scheduler.offer(request)
-
-    def _add_result(
-        self,
-        session: _SubmitterSession,
-        key: int,
-        status: Atom,
-        payload: protocol.Payload,
-        failure: Failure | None = None,
-    ) -> None:
-        if len(payload) > session.max_result_bytes:
-            status = protocol.TOO_LARGE
-            payload = encode(len(payload))
-
-        size = len(payload) + protocol.ENTRY_BYTES
-        metadata = _NO_METADATA
-        if failure is not None:
-            max_bytes = min(session.max_result_bytes, self._limits.max_bytes) - size
-            details = _encode_details(failure, max_bytes)
-            if details is not None:
-                metadata = {protocol.FAILURE: Encoded(details)}
-                size += len(details)
-
-        if session.results and session.result_bytes + size > protocol.SHARED_MESSAGE_BYTES:
-            self._send_session_results(session)
-
-        session.results.append((key, status, as_binary(payload), metadata))
-        session.result_bytes += size
-        self._sessions_with_results[session] = None
-
-    def _send_results(self) -> None:
-        for session in self._sessions_with_results:
-            self._send_session_results(session)
-        self._sessions_with_results.clear()
-
-    def _send_session_results(self, session: _SubmitterSession) -> None:
-        self._send(session, (protocol.RESULTS, session.results, self._scheduler.capacity))
-        session.results = []
-        session.result_bytes = 0
-
-    def _send(self, session: _SubmitterSession, event: tuple[Any, ...]) -> None:
-        try:
-            self._endpoint.send(session.pid, session.node, event)
-        except EncodeError as error:  # The submitter has chosen very large integers as job IDs.
-            logger.debug("[%s] cannot send job results: %s", session.node, error)
-
-    # -- plain calls ------------------------------------------------------------------------------
-
-    def _handle_plain_call(self, caller: _PlainCaller, argument: Any, now: float) -> None:
-        node = _node_of(caller.pid)
-        if node is None:
-            return
-
-        ref = reference_from_tag(caller.tag)
-        size = len(encode_bare((caller.tag, argument), limits=_NO_LIMITS))
-        request = JobRequest(Lane(node, Level.TOP), caller, ref, argument, size)
-        if ref is not None:  # The calls of a request collection can share one reference.
-            self._plain_calls.setdefault(ref, set()).add(request)
-
-        if ref is not None and self._was_called_by_pid(caller.pid, ref):
-            self._scheduler.add_pid_call(request, now)
-        else:
-            self._scheduler.add_name_call(request)
-
-    def _was_called_by_pid(self, caller: Pid, ref: Reference) -> bool:
-        # A message does not say how it was addressed, but the caller's monitor does.
-        entry = self._processes.table.find(self._endpoint.pid)
-        target = None if entry is None else entry.watchers.get(caller.wire + ref.wire)
-        return target == self._endpoint.pid.wire
-
-    def _on_demonitor(self, ref: Reference) -> None:
-        self._endpoint.inbox.deliver(_Demonitored(ref))
-
-    def _answer_plain_call(self, request: JobRequest, reply: Any) -> None:
-        sharing_ref = self._plain_calls.get(request.key)
-        if sharing_ref is not None:
-            sharing_ref.discard(request)
-            if not sharing_ref:
-                del self._plain_calls[request.key]
-
-        self._reply(request.owner, reply)
-
-    def _reply(self, caller: _PlainCaller, reply: Any) -> None:
-        message = reply_to(self._endpoint.pid, caller.pid, caller.tag, reply)
-        try:
-            self._endpoint.send_signal(NodeName(message.to.node.name), message)
-        except DecodeError:  # The caller is on this node, and the reply has too many elements.
-            ref = reference_from_tag(caller.tag)
-            if ref is not None:
-                signals = self._processes.signals
-                self._processes.monitors.fail_call(
-                    signals.local, self._endpoint.pid, (caller.pid, ref)
-                )
-                signals.dispatch_local()
-        except ValueError as error:  # An invalid node name, or too large a tag.
-            logger.debug("[%s] cannot reply to %r: %s", self._options.name, caller.pid, error)
-
-    def _handle_system_call(self, caller: _PlainCaller, request: Any) -> None:
-        """Answer OTP's ``sys`` module, which inspects or stops a process from a shell."""
-        state = {
-            Atom("calls"): self._running_jobs,
-            Atom("waiting"): self._scheduler.queued_requests,
-        }
-
-        match request:
-            case Atom("get_state"):
-                self._reply(caller, (OK, state))
-            case Atom("get_status"):
-                pid = self._endpoint.pid
-                module = (Atom("module"), Atom("barnacle_trio"))
-                details = [[], Atom("running"), pid, [], [(Atom("data"), [("State", state)])]]
-                self._reply(caller, (Atom("status"), pid, module, details))
-            case tuple((Atom("terminate"), reason)):
-                self._reply(caller, OK)
-                self._endpoint.inbox.exit(reason)
-            case _:
-                self._reply(caller, (ERROR, (Atom("unknown_system_msg"), request)))
+    def _state(self) -> dict[Atom, int]:
+        return {Atom("calls"): self._running_jobs, Atom("waiting"): self._scheduler.queued_requests}
 
     # -- the scheduler's output -------------------------------------------------------------------
 
@@ -515,26 +274,20 @@ class JobWorker:
         return self._endpoint.is_congested(node)
 
     def send_grant(self, grant: Grant) -> None:
-        max_bytes = self._limits.max_bytes
-        target_bytes = max_bytes if self._options.batch > 1 else protocol.SHARED_MESSAGE_BYTES
-        event = (protocol.GRANT, grant.number, grant.max_jobs, target_bytes, max_bytes)
-        self._send(grant.reservation.owner, event)
+        session: Session = grant.reservation.owner
+        is_batched = self._options.batch > 1
+        target_bytes = self._limits.max_bytes if is_batched else protocol.SHARED_MESSAGE_BYTES
+        session.send_grant(grant, target_bytes)
 
     def refuse(self, requests: list[JobRequest]) -> None:
-        returned: dict[_SubmitterSession, list[int]] = {}
-
+        by_owner: dict[RequestOwner, list[JobRequest]] = {}
         for request in requests:
-            if request.is_cancelled:
-                continue
-            if isinstance(request.owner, _SubmitterSession):
-                del request.owner.requests[request.key]
-                returned.setdefault(request.owner, []).append(request.key)
-            else:
-                self._answer_plain_call(request, (ERROR, BUSY))
-            request.is_cancelled = True
+            if not request.is_cancelled:
+                request.is_cancelled = True
+                by_owner.setdefault(request.owner, []).append(request)
 
-        for session, keys in returned.items():
-            self._send(session, (protocol.RETURNED, keys))
+        for owner, owned in by_owner.items():
+            owner.give_back(owned)
 
     def start_turn(self, turn: Turn) -> None:
         self._turns[turn] = RunningTurn(
@@ -574,16 +327,9 @@ class JobWorker:
             self._processes.jobs[self._options.name, "done" if is_declared else "failed"] += 1
             status, payload = self._describe_failure(request, result)
 
-        if request.is_cancelled:
-            return
-        if type(request.owner) is _SubmitterSession:
-            del request.owner.requests[request.key]
-            failure = result if status is ERROR else None
-            self._add_result(request.owner, request.key, status, payload, failure)
-        elif status is LOST:
-            self._answer_plain_call(request, (ERROR, BUSY))
-        else:
-            self._answer_plain_call(request, (status, protocol.payload_term(payload)))
+        if not request.is_cancelled:
+            owner: RequestOwner = request.owner
+            owner.finish(request, status, payload, result if status is ERROR else None)
 
     def turn_ended(self, turn: Turn, completed: int) -> None:
         del self._turns[turn]
@@ -611,21 +357,3 @@ class JobWorker:
             return ERROR, encode(reason, limits=self._limits)
         except Exception as encode_error:
             return ERROR, encode(Failure.capture(encode_error).python_error)
-
-
-def _encode_details(failure: Failure, max_bytes: int) -> bytes | None:
-    """Encode the traceback of a failure. Return None if the submitter could not receive it."""
-    if max_bytes <= 0:
-        return None
-    try:
-        limits = replace(DETAILS_LIMITS, max_bytes=max_bytes)
-        return bytes(encode_bare(failure.to_term(), limits=limits))
-    except EncodeError:
-        return None
-
-
-def _node_of(pid: Pid) -> NodeName | None:
-    try:
-        return NodeName(pid.node.name)
-    except ValueError:
-        return None

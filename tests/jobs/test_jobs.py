@@ -512,3 +512,19 @@ async def test_waiting_for_a_node_and_a_process(autojump_clock, nursery):
         assert trio.current_time() == pytest.approx(5, abs=0.5)
         await boss.wait_for_process(("desk", ONE))
         assert trio.current_time() == pytest.approx(10.5, abs=1)
+
+
+async def test_slots_do_not_use_up_the_memberships_of_a_node(autojump_clock, monkeypatch):
+    monkeypatch.setattr("barnacle_trio.distribution._protocol.pg.MAX_MEMBERSHIPS", 200)
+    monkeypatch.setattr("barnacle_trio._jobs.worker.MAX_SLOT_MEMBERSHIPS", 100)
+
+    async with open_shared_worker(sleep, max_concurrent=10) as (boss, _, node, _, nursery):
+        assert len(await boss.group_members("pg", Atom("work"))) == 10
+        for number in range(40):
+            serve = partial(node.serve_jobs, max_concurrent=100)
+            await nursery.start(serve, f"work{number}", partial(sleep, node))
+
+        with trio.fail_after(1.5):  # All slots are used, although the worker has joined only once.
+            async with trio.open_nursery() as jobs:
+                for _ in range(100):
+                    jobs.start_soon(boss.run_job, "work39", 1)

@@ -262,7 +262,7 @@ async def test_endless_recursion_fails(autojump_clock, monkeypatch):
     async def work(node, depth):
         return await node.run_job("work", depth + 1)
 
-    monkeypatch.setattr("barnacle_trio._jobs.worker.HARD_SUSPENDED_LIMIT", 20)
+    monkeypatch.setattr("barnacle_trio._jobs.sessions.HARD_SUSPENDED_LIMIT", 20)
     async with open_shared_worker(work) as (boss, _, worker, _, _):
         with pytest.raises(RemoteError, match="system_limit"):
             await boss.run_job("work", 0)

@@ -7,7 +7,7 @@ from functools import partial
 import trio
 
 from barnacle_trio import ProcessExit
-from barnacle_trio._jobs import worker as worker_module
+from barnacle_trio._jobs import sessions
 from barnacle_trio._jobs.scheduler import GRANT_TIMEOUT
 from barnacle_trio.etf import Atom, decode, encode
 from tests.jobs.workers import OK, counts, open_shared_worker, sleep
@@ -125,7 +125,7 @@ async def test_reopening_cancels_earlier_jobs(autojump_clock):
 
 
 async def test_sessions_are_bounded(autojump_clock, monkeypatch):
-    monkeypatch.setattr(worker_module, "MAX_SESSIONS", 1)
+    monkeypatch.setattr(sessions, "MAX_SESSIONS", 1)
     async with open_shared_worker(sleep) as (boss, other, _, pid, _):
         async with open_session(other, pid), open_session(other, pid) as refused:
             assert await refused.receive("closed") == [Atom("system_limit")]

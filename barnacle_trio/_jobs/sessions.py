@@ -1,0 +1,232 @@
+"""A worker's side of the job protocol: one session for each submitter."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from barnacle_trio._execution.failure import DETAILS_LIMITS, Failure
+from barnacle_trio._names import NodeName
+from barnacle_trio.distribution._processes.inbox import Down
+from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
+from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, decode, encode
+from barnacle_trio.etf._encode import as_binary, encode_bare
+from barnacle_trio.etf._terms import Encoded
+from . import protocol
+from .endpoint import Endpoint, node_of
+from .protocol import LOST, Level
+from .scheduler import Grant, JobRequest, Lane, Reservation, Scheduler
+
+logger = logging.getLogger("barnacle_trio.messages")
+
+MAX_SESSIONS = 50_000
+# New jobs fail while this many jobs are waiting for nested jobs. Queueing them could deadlock.
+HARD_SUSPENDED_LIMIT = 10_000
+
+_NO_METADATA: dict[Atom, Any] = {}
+
+
+class Sessions:
+    """The sessions of one worker. ``cancel`` stops a job, whether it is queued or running."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        scheduler: Scheduler,
+        limits: Limits,
+        cancel: Callable[[JobRequest], None],
+    ) -> None:
+        self.endpoint = endpoint
+        self.scheduler = scheduler
+        self.limits = limits
+        self.cancel = cancel
+        self.with_results: dict[Session, None] = {}
+        self._by_pid: dict[Pid, Session] = {}
+
+    def __iter__(self) -> Iterator[Session]:
+        return iter(self._by_pid.values())
+
+    def handle_command(self, sender: Pid, command: tuple[Any, ...]) -> None:
+        """Handle a submitter's message. Without a session, only ``open`` has an effect."""
+        session = self._by_pid.get(sender)
+        match command:
+            case (protocol.OPEN, dict(options)):
+                if session is not None:
+                    self._close(session)
+                self._open(sender, options)
+            case _ if session is not None:
+                session.handle_command(command)
+
+    def handle_down(self, down: Down) -> None:
+        """Close the session of a submitter that has ended or disconnected."""
+        session = self._by_pid.get(down.item)
+        if session is not None and session.monitor == down.ref:
+            if down.reason is SYSTEM_LIMIT:  # The submitter lives, but cannot be monitored.
+                session.send((protocol.CLOSED, down.reason))
+            self._close(session)
+
+    def send_results(self) -> None:
+        """Send the results that the sessions have buffered."""
+        for session in self.with_results:
+            session.send_results()
+        self.with_results.clear()
+
+    def _open(self, pid: Pid, options: dict[Any, Any]) -> None:
+        node = node_of(pid)
+        if node is None:
+            return
+        if len(self._by_pid) >= MAX_SESSIONS:
+            self.endpoint.send(pid, node, (protocol.CLOSED, SYSTEM_LIMIT))
+            return
+
+        session = Session(self, pid, node, options)
+        self._by_pid[pid] = session
+        if not self.scheduler.accepts(session.reservation.lane):
+            session.announce_closing()
+
+    def _close(self, session: Session) -> None:
+        del self._by_pid[session.pid]
+        self.with_results.pop(session, None)
+        self.endpoint.demonitor(session.monitor)
+        self.scheduler.close(session.reservation)
+
+        for request in session.requests.values():
+            self.cancel(request)
+        session.requests.clear()
+
+
+class Session:
+    """A worker's state for one submitter. It is the `RequestOwner` of the submitter's jobs."""
+
+    def __init__(
+        self, sessions: Sessions, pid: Pid, node: NodeName, options: dict[Any, Any]
+    ) -> None:
+        self._sessions = sessions
+        self._scheduler = sessions.scheduler
+        self._limits = sessions.limits
+        self.pid = pid
+        self.node = node
+        self.monitor = sessions.endpoint.monitor(pid, node)
+        self.requests: dict[int, JobRequest] = {}
+
+        level = options.get(protocol.LEVEL)
+        lane = Lane(node, Level(level) if level in tuple(Level) else Level.TOP)
+        self.reservation = Reservation(lane, self)
+
+        max_bytes = options.get(protocol.MAX_BYTES)
+        self._max_result_bytes = max_bytes if type(max_bytes) is int else self._limits.max_bytes
+        self._results: list[tuple[Any, ...]] = []  # Not sent yet.
+        self._result_bytes = 0
+
+    def handle_command(self, command: tuple[Any, ...]) -> None:
+        match command:
+            case (protocol.RUN, int() | None as grant, list(entries), int(demand)):
+                self._handle_run(grant, entries)
+                self._scheduler.reserve(self.reservation, demand)
+            case (protocol.RESERVE, int(demand)):
+                self._scheduler.reserve(self.reservation, demand)
+            case (protocol.CANCEL, int(key)) if key in self.requests:
+                self._sessions.cancel(self.requests.pop(key))
+
+    def _handle_run(self, grant: int | None, entries: list[Any]) -> None:
+        requests = [request for entry in entries if (request := self._accept(entry)) is not None]
+
+        if grant is not None:
+            self._scheduler.answer(self.reservation, grant, requests)
+        else:
+            for request in requests:
+                self._scheduler.offer(request)
+
+    def _accept(self, entry: Any) -> JobRequest | None:
+        """Return the request for a job that has arrived, or None if the job cannot run."""
+        if type(entry) is not tuple or len(entry) != 3:
+            return None
+        key, payload, metadata = entry
+        if type(key) is not int or type(payload) is not bytes or key in self.requests:
+            return None
+
+        if self._scheduler.suspended_turns >= HARD_SUSPENDED_LIMIT:
+            self._add_result(key, LOST, encode(SYSTEM_LIMIT))
+            return None
+
+        try:
+            argument = decode(payload, limits=self._limits)
+        except DecodeError:  # Another worker may have higher limits.
+            self._add_result(key, LOST, encode(SYSTEM_LIMIT))
+            return None
+
+        alone = type(metadata) is dict and metadata.get(protocol.ALONE) is True
+        request = JobRequest(self.reservation.lane, self, key, argument, len(payload), alone)
+        self.requests[key] = request
+        return request
+
+    # -- events for the submitter -----------------------------------------------------------------
+
+    def finish(
+        self, request: JobRequest, status: Atom, payload: protocol.Payload, failure: Failure | None
+    ) -> None:
+        del self.requests[request.key]
+        self._add_result(request.key, status, payload, failure)
+
+    def give_back(self, requests: list[JobRequest]) -> None:
+        for request in requests:
+            del self.requests[request.key]
+        self.send((protocol.RETURNED, [request.key for request in requests]))
+
+    def send_grant(self, grant: Grant, target_bytes: int) -> None:
+        max_bytes = self._limits.max_bytes
+        self.send((protocol.GRANT, grant.number, grant.max_jobs, target_bytes, max_bytes))
+
+    def announce_closing(self) -> None:
+        """Tell the submitter that jobs on their way here will not start, so that it resends them.
+
+        All buffered results must have been sent, or their jobs would count as not started.
+        """
+        self.send((protocol.CLOSING, list(self.requests)))
+
+    def send_results(self) -> None:
+        self.send((protocol.RESULTS, self._results, self._scheduler.capacity))
+        self._results = []
+        self._result_bytes = 0
+
+    def send(self, event: tuple[Any, ...]) -> None:
+        try:
+            self._sessions.endpoint.send(self.pid, self.node, event)
+        except EncodeError as error:  # The submitter has chosen very large integers as job IDs.
+            logger.debug("[%s] cannot send job results: %s", self.node, error)
+
+    def _add_result(
+        self, key: int, status: Atom, payload: protocol.Payload, failure: Failure | None = None
+    ) -> None:
+        if len(payload) > self._max_result_bytes:
+            status = protocol.TOO_LARGE
+            payload = encode(len(payload))
+
+        size = len(payload) + protocol.ENTRY_BYTES
+        metadata = _NO_METADATA
+        if failure is not None:
+            max_bytes = min(self._max_result_bytes, self._limits.max_bytes) - size
+            details = _encode_details(failure, max_bytes)
+            if details is not None:
+                metadata = {protocol.FAILURE: Encoded(details)}
+                size += len(details)
+
+        if self._results and self._result_bytes + size > protocol.SHARED_MESSAGE_BYTES:
+            self.send_results()
+
+        self._results.append((key, status, as_binary(payload), metadata))
+        self._result_bytes += size
+        self._sessions.with_results[self] = None
+
+
+def _encode_details(failure: Failure, max_bytes: int) -> bytes | None:
+    """Encode the traceback of a failure. Return None if the submitter could not receive it."""
+    if max_bytes <= 0:
+        return None
+    try:
+        limits = replace(DETAILS_LIMITS, max_bytes=max_bytes)
+        return bytes(encode_bare(failure.to_term(), limits=limits))
+    except EncodeError:
+        return None
