@@ -29,6 +29,7 @@ _CAUSE = Atom("cause")
 _MEMBERS = Atom("members")
 _NODE = Atom("node")
 _RAISED = Atom("raised")
+_NOTE = Atom("note")
 
 _OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._remote.", "barnacle_trio._util.")
 _FAILURE_ATTRIBUTE = "_barnacle_failure"  # Of an exception that stands for a remote one.
@@ -54,11 +55,15 @@ class ErlangError(NamedTuple):
 
 
 class DeclaredError(Contained):
-    """Wraps an exception that a remote function lists in ``raises``, with its term for callers."""
+    """Wraps an exception that a remote function lists in ``raises``, with its term for callers.
 
-    def __init__(self, error: BaseException, term: Any = None) -> None:
+    If the exception cannot be sent, there is no term, and ``note`` says why.
+    """
+
+    def __init__(self, error: BaseException, term: Any = None, note: str = "") -> None:
         super().__init__(error)
         self.term = term
+        self.note = note
 
 
 @dataclass(slots=True)
@@ -74,6 +79,7 @@ class Failure:
       members: the members of an exception group.
       node: the node where the error began, if that is another node.
       raised: the term from which a caller can rebuild the exception; see `DeclaredError`.
+      note: why a listed exception has no such term.
       passed_on_as: if the other fields describe an error from another node, the type and message
         of the local exception that stands for it. Reasons are made from these.
       erlang: set if the exception was a `RemoteError` or a `ProcessExit`.
@@ -88,6 +94,7 @@ class Failure:
     members: tuple[Failure, ...] = ()
     node: str | None = None
     raised: Any = None
+    note: str = ""
     passed_on_as: tuple[str, str] | None = None
     erlang: ErlangError | None = None
     exception: BaseException | None = field(default=None, compare=False, repr=False)
@@ -99,7 +106,8 @@ class Failure:
     def capture(error: BaseException) -> Failure:
         """Convert an exception to a `Failure`. Exception groups of one member are unwrapped."""
         if isinstance(error, DeclaredError):
-            return replace(Failure.capture(error.error), raised=error.term)
+            note = _shorten(error.note, MAX_REASON_CHARS)
+            return replace(Failure.capture(error.error), raised=error.term, note=note)
         if isinstance(error, Contained):
             error = error.error
 
@@ -194,6 +202,8 @@ class Failure:
             term[_NODE] = _to_binary(self.node)
         if self.raised is not None:
             term[_RAISED] = self.raised
+        if self.note:
+            term[_NOTE] = _to_binary(self.note)
         return term
 
     @staticmethod
@@ -221,6 +231,8 @@ def remote_error(
     if failure.frames or failure.cause or failure.members:
         error.traceback = failure.format()
         error.add_note(f"\nOn the remote node:\n{error.traceback}")
+    if failure.note:
+        error.add_note(printable(failure.note))
     return error
 
 
@@ -335,6 +347,7 @@ def _read(term: Any, seen: list[object]) -> Failure | None:
         members=tuple(member for member in members if member is not None),
         node=_to_text(term.get(_NODE), MAX_NODE_CHARS) or None,
         raised=term.get(_RAISED),
+        note=_to_text(term.get(_NOTE), MAX_REASON_CHARS),
     )
 
 

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from .failure import Failure, Frame, extract_frames
+from .rebuilding import builtin_fields, create_exception
 
 _MAX_COPIED_EXCEPTIONS = 100  # Of the causes and contexts of one exception.
 
@@ -109,18 +110,21 @@ class _Deferred:
 def _bare_copy(error: BaseException, seen: set[int]) -> object:
     """Return an object that unpickles as ``error``, without its traceback, cause and context."""
     cls = type(error)
-    attributes = {name: picklable_or_repr(value) for name, value in vars(error).items()}
+    fields = builtin_fields(error) | vars(error)
+    attributes = {name: picklable_or_repr(value) for name, value in fields.items()}
 
     if isinstance(error, BaseExceptionGroup):
         members = [_ExceptionCopy(member, seen) for member in error.exceptions]
         group_class = cls if picklable_or_repr(cls) is cls else BaseExceptionGroup
-        return _Deferred(partial(_create, group_class, (error.message, members), attributes))
+        return _Deferred(
+            partial(create_exception, group_class, (error.message, members), attributes)
+        )
 
     if _pickles_faithfully(error):
         return error
 
     args = tuple(picklable_or_repr(arg) for arg in error.args)
-    without_init = _Deferred(partial(_create, cls, args, attributes))
+    without_init = _Deferred(partial(create_exception, cls, args, attributes))
     if picklable_or_repr(without_init) is without_init:
         return without_init
 
@@ -137,15 +141,6 @@ def _pickles_faithfully(error: BaseException) -> bool:
         return type(copy) is type(error) and str(copy) == str(error)
     except Exception:
         return False
-
-
-def _create(cls: type[BaseException], args: Any, attributes: dict[str, Any]) -> BaseException:
-    """Create an exception without calling its class's constructor, whose parameters are unknown."""
-    builtin: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
-    error: BaseException = builtin.__new__(cls, *args)
-    error.args = args
-    vars(error).update(attributes)
-    return error
 
 
 def _link(

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from importlib import import_module
 from importlib.abc import MetaPathFinder
@@ -21,6 +22,7 @@ from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from barnacle_trio._platform.processes import after_fork_in_child, keep_pipes_from_children
+from barnacle_trio._util.task_context import detach_decimal_context
 from .item_buffer import ITEM_OVERHEAD_BYTES, MAX_BUFFER_BYTES, check_yields_items
 from .pickling import PickledFailure, picklable_or_repr
 
@@ -180,9 +182,11 @@ def preload(_function: object, modules: Iterable[str]) -> None:
 
 
 def call(function: Callable[..., Any], args: Sequence[Any]) -> Any:
-    """Call a function, and return its result or a `PickledFailure`."""
+    """Call a function in a context of its own, and return its result or a `PickledFailure`."""
+    context = copy_context()
+    context.run(detach_decimal_context)
     try:
-        return function(*args)
+        return context.run(function, *args)
     except BaseException as error:  # noqa: ASYNC103 - it fails only this call
         return PickledFailure.capture(error)  # noqa: ASYNC104 - see above
 
@@ -220,7 +224,9 @@ class _GeneratorThread:
         self._is_finished = False
         self._failure: PickledFailure | None = None
         self._changed = threading.Condition()
-        threading.Thread(target=self._run, args=(function, args, encode), daemon=True).start()
+        # A thread would start without the context variables that the function's module has set.
+        run = partial(copy_context().run, self._run, function, args, encode)
+        threading.Thread(target=run, daemon=True).start()
 
     def take(self, should_stop: bool) -> StreamReply:
         with self._changed:

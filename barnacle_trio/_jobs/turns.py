@@ -9,9 +9,10 @@ import trio
 
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.running import RunningCall, RunningCalls, current_call
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio._util.task_context import held_locks
+from barnacle_trio._util.task_context import detach_decimal_context, held_locks
 from barnacle_trio.etf import Limits
 from .protocol import Level, Payload, encode_payload
 from .scheduler import JobRequest, Scheduler, Turn
@@ -50,6 +51,8 @@ def encode_batch(results: Any, limits: Limits) -> list[Payload | Failure]:
 def _encode_item(result: Any, limits: Limits) -> Payload | Failure:
     if isinstance(result, BaseException):
         return Failure.capture(result)
+    if type(result) is PickledFailure:  # From a remote function in a worker process.
+        return result.unpickle()
     try:
         return encode_payload(result, limits)
     except Exception as error:
@@ -79,6 +82,7 @@ class _FunctionCall(RunningCall):
         current_job.set(self)
         current_call.set(self)
         held_locks.set(set())
+        detach_decimal_context()
 
     def release_slot(self, *, holds_lock: bool) -> None:
         self._turn.release_slot(holds_lock=holds_lock)

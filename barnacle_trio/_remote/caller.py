@@ -18,7 +18,7 @@ from barnacle_trio._names import NodeName
 from .directory import Directory
 from .function import CallOptions, Definition, RemoteFunction, definition_of, options_of
 from .host import Host
-from .tracing import end_span, start_client_span
+from .tracing import end_span, record_worker, start_client_span
 
 
 class CallRoute:
@@ -95,6 +95,7 @@ class Caller:
                 job = await self.submit(definition, options, request)
             else:
                 job = await self._submit_with_timeout(definition, options, request)
+            record_worker(span, job.node)
             result = load_result(definition, job)
         except BaseException as error:
             end_span(span, error)

@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
+import inspect
+import os
 import typing
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from barnacle_trio._conversion.api import Style, converter_for
 from barnacle_trio._errors import RemoteError, printable
-from barnacle_trio._execution.failure import DETAILS_LIMITS, attached_failure, sole_exception
-from barnacle_trio.etf import Atom
+from barnacle_trio._execution.failure import (
+    DETAILS_LIMITS,
+    DeclaredError,
+    attached_failure,
+    sole_exception,
+)
+from barnacle_trio._execution.rebuilding import builtin_fields, create_exception
+from barnacle_trio.etf import Atom, Limits
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
-from .protocol import ARGS, ATTRIBUTES, CLASS, RECORD, named_items
+from .protocol import ARGS, ATTRIBUTES, CLASS, ERRORS, MESSAGE, PATH, RECORD, named_items
+from .validation_errors import find_format
+
+# The message of a subclass and the attributes of its class must not make an exception too large.
+MAX_SUBCLASS_MESSAGE_CHARS = 32_000
+CLASS_ATTRIBUTE_LIMITS = Limits(max_bytes=32_000, max_depth=20, max_elements=500)
+
+_MESSAGE_ATTRIBUTE = "_barnacle_message"
 
 
 class DeclaredExceptions:
@@ -20,31 +36,46 @@ class DeclaredExceptions:
 
     def __init__(self, classes: tuple[type[Exception], ...], style: Style) -> None:
         self._style = style
-        self._by_name = {cls.__name__.encode(): cls for cls in classes}
         self._attribute_types = {cls: _attribute_types(cls) for cls in classes}
 
-    def dump(self, error: BaseException) -> Encoded | None:
-        """Return the term for a listed exception. Return None if callers get `RemoteError`."""
+        # A class is known by its name, unless another has that name too, as `DoesNotExist` may.
+        names = [cls.__name__ for cls in set(classes)]
+        self._names = {
+            cls: cls.__name__ if names.count(cls.__name__) == 1 else class_path(cls)
+            for cls in classes
+        }
+        self._by_name = {
+            name.encode(): cls for cls in classes for name in (self._names[cls], class_path(cls))
+        }
+
+    # -- at the worker ----------------------------------------------------------------------------
+
+    def declare(self, error: Exception) -> Exception:
+        """Wrap a listed exception in a `DeclaredError`. Return any other exception as it is."""
         inner = sole_exception(error)
-        cls = next((base for base in type(inner).__mro__ if base in self._attribute_types), None)
+        cls = next((base for base in type(inner).__mro__ if base in self._names), None)
         if cls is None:
-            return None
+            return error
 
         try:
-            return Encoded(bytes(encode_bare(self._to_term(cls, inner), limits=DETAILS_LIMITS)))
+            term = encode_bare(self._to_term(cls, inner), limits=DETAILS_LIMITS)
         except Exception as problem:
-            # As a note, this appears in the worker's log together with the exception.
+            note = f"Callers get RemoteError instead of {cls.__name__}: {problem}"
             with suppress(AttributeError):  # The exception is a frozen dataclass.
-                error.add_note(f"Callers get RemoteError instead of {cls.__name__}: {problem}")
-            return None
+                error.add_note(note)  # For the worker's log.
+            return DeclaredError(error, note=note)
+        return DeclaredError(error, Encoded(bytes(term)))
 
     def _to_term(self, cls: type[Exception], error: BaseException) -> dict[Atom, Any]:
         types = self._attribute_types[cls]
+        validation = find_format(cls)
+        replaced = () if validation is None else validation.attributes
+
         slots = [name for base in cls.__mro__ for name in vars(base).get("__slots__", ())]
         values = {
             name: getattr(error, name)
             for name in (*vars(error), *slots)
-            if _is_sent(name) and hasattr(error, name)
+            if _is_sent(name) and name not in replaced and hasattr(error, name)
         }
         attributes = {
             Atom(name): _dump(value, types.get(name, Any), name) for name, value in values.items()
@@ -54,13 +85,24 @@ class DeclaredExceptions:
         known = {id(value): attributes[Atom(name)] for name, value in values.items()}
         args = [
             known[id(value)] if id(value) in known else _dump(value, Any, f"args[{index}]")
-            for index, value in enumerate(error.args)
+            for index, value in enumerate(error.args if validation is None else ())
         ]
 
-        term = {CLASS: cls.__name__, ARGS: args, ATTRIBUTES: attributes}
+        term = {
+            CLASS: self._names[cls],
+            PATH: class_path(cls),
+            ARGS: args,
+            ATTRIBUTES: _dump_class_attributes(cls, error, types) | attributes,
+        }
+        if validation is not None:
+            term[ERRORS] = _dump(validation.dump(error), Any, "errors")
+        if (message := _message_of_subclass(cls, error)) is not None:
+            term[MESSAGE] = message
         if self._style == "gleam":
             term[RECORD] = converter_for(cls, "gleam").dump(error)
         return term
+
+    # -- at the caller ----------------------------------------------------------------------------
 
     def rebuild(self, error: RemoteError) -> Exception:
         """Return the listed exception for which ``error`` stands, or else ``error`` itself."""
@@ -68,9 +110,10 @@ class DeclaredExceptions:
         if failure is None or type(failure.raised) is not dict:
             return error
 
-        name = failure.raised.get(CLASS)
-        cls = self._by_name.get(name) if type(name) is bytes else None
+        names = [name for key in (PATH, CLASS) if type(name := failure.raised.get(key)) is bytes]
+        cls = next((self._by_name[name] for name in names if name in self._by_name), None)
         if cls is None:
+            error.add_note("The worker lists this exception in `raises`, but the caller does not.")
             return error
 
         try:
@@ -90,7 +133,7 @@ class DeclaredExceptions:
             raise TypeError("expected the list `args` and the map `attributes`")
 
         values = {
-            name: converter_for(types.get(name, Any), "elixir").load(value)
+            name: _load(value, types.get(name, Any))
             for name, value in attributes.items()
             if _is_sent(name)
         }
@@ -99,18 +142,28 @@ class DeclaredExceptions:
             for name, value in values.items():
                 if type(attributes[name]) is type(argument) and attributes[name] == argument:
                     return value
-            return converter_for(Any, "elixir").load(argument)
+            return _load(argument, Any)
 
-        # The class's own constructor is skipped, because its parameters need not match ``args``.
-        args = [load_argument(argument) for argument in term[ARGS]]
-        builtin: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
-        error: Exception = builtin.__new__(cls, *args)
-        builtin.__init__(error, *args)
-        for name, value in values.items():
-            object.__setattr__(error, name, value)
+        validation = find_format(cls)
+        if validation is not None and ERRORS in term:
+            error = validation.load(cls, _load(term[ERRORS], Any))
+            vars(error).update(values)
+        else:
+            error = create_exception(cls, list(map(load_argument, term[ARGS])), values)
 
+        if type(term.get(MESSAGE)) is bytes:
+            error = _with_message(error, values, term[MESSAGE].decode(errors="replace"))
         str(error)  # This fails if the class needs an attribute that the worker's version lacks.
         return error
+
+
+def class_path(cls: type) -> str:
+    """Return the module and the qualified name of a class, the same in worker processes."""
+    module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
+    return f"{module}.{cls.__qualname__}"
+
+
+# -- attributes -----------------------------------------------------------------------------------
 
 
 def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
@@ -131,3 +184,96 @@ def _dump(value: Any, annotation: Any, position: str) -> Any:
         return converter_for(annotation, "elixir").dump(value)
     except ValueError as error:
         raise ValueError(f"{position}: {error}") from None
+
+
+def _load(term: Any, annotation: Any) -> Any:
+    return converter_for(_without_class_var(annotation), "elixir").load(term)
+
+
+def _dump_class_attributes(
+    cls: type[Exception], error: BaseException, types: dict[str, Any]
+) -> dict[Atom, Any]:
+    """Return the terms for built-in fields, and for what a subclass overrides, such as a status.
+
+    A value that cannot be sent is left out, because the exception is useful without it.
+    """
+    overridden = [
+        name
+        for subclass in type(error).__mro__
+        if subclass not in cls.__mro__
+        for name in vars(subclass)
+        if _is_sent(name) and (name in types or _has_plain_attribute(cls, name))
+    ]
+
+    terms = {}
+    for name in (*builtin_fields(error), *overridden):
+        with suppress(Exception):
+            term = _dump_leniently(getattr(error, name), _without_class_var(types.get(name, Any)))
+            encode_bare(term, limits=CLASS_ATTRIBUTE_LIMITS)
+            terms[Atom(name)] = term
+    return terms
+
+
+def _has_plain_attribute(cls: type, name: str) -> bool:
+    """Return whether a class has an attribute that is neither a method nor a property."""
+    return hasattr(cls, name) and not hasattr(inspect.getattr_static(cls, name), "__get__")
+
+
+def _without_class_var(annotation: Any) -> Any:
+    if (typing.get_origin(annotation) or annotation) in (typing.ClassVar, typing.Final):
+        return next(iter(typing.get_args(annotation)), Any)
+    return annotation
+
+
+def _dump_leniently(value: Any, annotation: Any) -> Any:
+    """Like `_dump`, but a member of `HTTPStatus` may become its number, and a path a string."""
+    try:
+        return _dump(value, annotation, "")
+    except ValueError:
+        if isinstance(value, int):
+            return _dump(int(value), annotation, "")
+        return _dump(str.__str__(os.fspath(value)), annotation, "")
+
+
+# -- messages -------------------------------------------------------------------------------------
+
+
+def _message_of_subclass(cls: type[Exception], error: BaseException) -> bytes | None:
+    """Return the message of an exception, if the listed class would format it differently."""
+    if type(error).__str__ in (cls.__str__, KeyError.__str__):  # The latter only adds quotes.
+        return None
+    try:
+        return str(error)[:MAX_SUBCLASS_MESSAGE_CHARS].encode(errors="replace")
+    except Exception:
+        return None
+
+
+def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exception:
+    """Return an exception, or a copy of it, whose `str` is ``message``."""
+    if str(error) == message:
+        return error
+    if not error.args and type(error).__str__ is BaseException.__str__:
+        object.__setattr__(error, "args", (message,))
+        return error
+
+    # The arguments stay as they were raised, so only a subclass can change the message.
+    with suppress(Exception):  # The class may refuse subclasses.
+        attributes = vars(error) | values | {_MESSAGE_ATTRIBUTE: message}
+        return _create_with_message(type(error), error.args, attributes)
+    return error
+
+
+def _create_with_message(cls: type, args: Any, attributes: dict[str, Any]) -> Exception:
+    return create_exception(_subclass_with_message(cls), args, attributes)
+
+
+@cache
+def _subclass_with_message(cls: type) -> type[Exception]:
+    def message(error: Exception) -> str:
+        return str(getattr(error, _MESSAGE_ATTRIBUTE))
+
+    def reduce(error: Exception) -> tuple[Any, ...]:
+        return _create_with_message, (cls, error.args, builtin_fields(error) | vars(error))
+
+    names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__}
+    return type(cls.__name__, (cls,), names | {"__str__": message, "__reduce__": reduce})

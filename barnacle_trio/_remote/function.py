@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from functools import cached_property, update_wrapper
+from functools import cache, cached_property, update_wrapper
 from importlib import import_module
 from operator import attrgetter
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from barnacle_trio._conversion.api import Style
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._errors import ConfigurationError, printable
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._jobs.dispatcher import RetryPolicy
 from barnacle_trio._names import NodeName
+from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.validation import check_choice, check_count, check_seconds
-from .exceptions import DeclaredExceptions
+from .batches import call_as_batch, check_batchable
+from .exceptions import DeclaredExceptions, class_path
 from .protocol import NAME_PREFIX
 from .signature import Signature
+
+logger = logging.getLogger("barnacle_trio.node")
 
 MAX_NAME_CHARS = 200  # The name becomes part of an atom.
 
@@ -46,23 +51,31 @@ class Definition:
         return NAME_PREFIX + self.name
 
     @cached_property
+    def label(self) -> str:
+        """The name for logs and error messages, with control characters escaped."""
+        return printable(self.name)
+
+    @cached_property
     def signature(self) -> Signature:
         """Created at the first use, because annotations may name classes that are defined later."""
-        return Signature(self.function, self.name, self.style)
+        return Signature(self.function, self.label, self.style)
 
     @cached_property
     def exceptions(self) -> DeclaredExceptions:
         return DeclaredExceptions(self.raises, self.style)
 
+    def find_in_module(self) -> Any:
+        """Return the result of all decorators of the function, or None if no module has it."""
+        try:
+            found = attrgetter(self.function.__qualname__)(sys.modules[self.function.__module__])
+            return found if found._definition is self else None
+        except (AttributeError, KeyError):
+            return None
+
     def __reduce__(self) -> tuple[Any, ...]:
         # The decorator has taken the function's name, so `pickle` would not find the function.
-        module = getattr(self.function, "__module__", "")
-        qualname = getattr(self.function, "__qualname__", "")
-        try:
-            if attrgetter(qualname)(sys.modules[module])._definition is self:
-                return _import_definition, (module, qualname)
-        except (AttributeError, KeyError):
-            pass
+        if self.find_in_module() is not None:
+            return _import_definition, (self.function.__module__, self.function.__qualname__)
 
         options = (self.name, self.raises, self.max_concurrent, self.in_process, self.style)
         return Definition, (self.function, *options)
@@ -86,6 +99,16 @@ class CallOptions:
         return RetryPolicy(retries_after_loss=self.retries)
 
 
+@dataclass(frozen=True)
+class ServeOptions:
+    """How a worker runs a function: the options of `RemoteFunction.implement`."""
+
+    batch: int | None = None
+    max_concurrent: int | None = None
+    # The result of a decorator above ``@remote``, which the worker calls instead of the function.
+    wrapper: Callable[..., Any] | None = None
+
+
 class _Unchanged:
     def __repr__(self) -> str:
         return "..."
@@ -105,11 +128,13 @@ class RemoteFunction(Generic[P, Result_co]):
         definition: Definition,
         implementation: Callable[..., Any] | None = None,
         options: CallOptions | None = None,
+        serve_options: ServeOptions | None = None,
     ) -> None:
         update_wrapper(self, definition.function, updated=())
         self._definition = definition
         self._implementation = implementation
         self._options = options or CallOptions()
+        self._serve_options = serve_options or ServeOptions()
 
     @property
     def name(self) -> str:
@@ -122,14 +147,19 @@ class RemoteFunction(Generic[P, Result_co]):
         return self._definition.function if self._implementation is None else self._implementation
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co:
-        result: Result_co = self.implementation(*args, **kwargs)
+        result: Result_co
+        if self._serve_options.batch is None:
+            result = self.implementation(*args, **kwargs)
+        else:
+            result = call_as_batch(self._definition.signature, self.implementation, *args, **kwargs)
         return result
 
     def __repr__(self) -> str:
         return f"<remote function {self.name}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._definition, self._implementation, self._options)
+        parts = (self._definition, self._implementation, self._options, self._serve_options)
+        return type(self), parts
 
     def options(
         self,
@@ -162,42 +192,74 @@ class RemoteFunction(Generic[P, Result_co]):
         if retries is not _UNCHANGED:
             check_count("retries", retries, minimum=0)
             options = replace(options, retries=retries)
-        return type(self)(self._definition, self._implementation, options)
+        return type(self)(self._definition, self._implementation, options, self._serve_options)
 
-    def implement(self, implementation: Callable[..., Any]) -> Self:
+    def implement(
+        self,
+        implementation: Callable[..., Any],
+        *,
+        batch: int | None = _UNCHANGED,
+        max_concurrent: int | None = _UNCHANGED,
+    ) -> Self:
         """Return a copy of the function that runs ``implementation`` instead of its own body.
 
             await node.serve(classify.implement(model.predict))
+            await node.serve(embed.implement(model.encode, batch=32, max_concurrent=2))
 
         The annotations, defaults and options of the decorated function still apply. The
-        implementation may be plain or async, whichever the decorated function is.
+        implementation may be plain or async, whichever the decorated function is. Omitted options
+        are kept, also those of an earlier `implement`.
+
+        Args:
+          implementation: any callable that takes the declared parameters.
+          batch: run up to this many waiting calls together. The implementation then gets one list
+            for each parameter, and returns a sequence or an array with a result or an exception for
+            each call. A batch never waits to fill, and is cancelled when all its calls are. By
+            default, each call runs by itself.
+          max_concurrent: how many calls, or batches, one node runs at a time. It replaces the
+            option of `remote`. Without either, batches run one at a time, or one for each core with
+            ``in_process``.
 
         Raises:
-          ConfigurationError: the implementation cannot take the declared parameters.
+          ConfigurationError: the implementation cannot take the declared parameters, an option is
+            invalid, or ``batch`` is set for a stream.
         """
-        if isinstance(implementation, RemoteFunction):
+        serving = self._serve_options
+        if isinstance(implementation, RemoteFunction) and not is_wrapper(implementation):
+            serving = replace(serving, batch=implementation._serve_options.batch)
             implementation = implementation.implementation
+
+        if batch is not _UNCHANGED:
+            serving = replace(serving, batch=batch)
+        if max_concurrent is not _UNCHANGED:
+            serving = replace(serving, max_concurrent=max_concurrent)
+        if serving.max_concurrent is not None:
+            check_count("max_concurrent", serving.max_concurrent)
+        if serving.batch is not None:
+            check_count("batch", serving.batch)
+            check_batchable(self._definition.signature)
+
         if implementation is self._definition.function:
-            return type(self)(self._definition, None, self._options)
+            return type(self)(self._definition, None, self._options, serving)
 
         _check_implementation(self._definition, implementation)
-        return type(self)(self._definition, implementation, self._options)
+        return type(self)(self._definition, implementation, self._options, serving)
 
 
 def _check_implementation(definition: Definition, implementation: Callable[..., Any]) -> None:
     if not callable(implementation):
         raise ConfigurationError(
-            f"{definition.name}.implement() expects a function, got {safe_repr(implementation)}"
+            f"{definition.label}.implement() expects a function, got {safe_repr(implementation)}"
         )
 
-    declared = inspect.signature(definition.function).parameters.values()
+    declared = signature_of(definition.function).parameters.values()
     args = [None for p in declared if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     kwargs = {p.name: None for p in declared if p.kind is p.KEYWORD_ONLY}
     try:
-        inspect.signature(implementation).bind(*args, **kwargs)
+        signature_of(implementation).bind(*args, **kwargs)
     except TypeError as error:
         raise ConfigurationError(
-            f"the implementation of {definition.name}() must accept all its parameters "
+            f"the implementation of {definition.label}() must accept all its parameters "
             f"({', '.join(p.name for p in declared)}), but such a call fails: {error}"
         ) from None
     except ValueError:  # Some functions that are written in C have no signature.
@@ -217,6 +279,28 @@ def definition_of(function: object, method: str) -> Definition:
 def options_of(function: RemoteFunction[..., Any]) -> CallOptions:
     """Return the call options of a function, for other modules of this package."""
     return function._options
+
+
+def is_wrapper(function: object) -> bool:
+    """Return whether an object is a proxy for a remote function, as `wrapt` decorators return."""
+    return isinstance(function, RemoteFunction) and not issubclass(type(function), RemoteFunction)
+
+
+def serve_options_of(function: RemoteFunction[..., Any]) -> ServeOptions:
+    """Return how a worker runs a function, for other modules of this package."""
+    options = function._serve_options
+    return replace(options, wrapper=function) if is_wrapper(function) else options
+
+
+def with_max_concurrent(
+    function: RemoteFunction[P, Result], limit: int
+) -> RemoteFunction[P, Result]:
+    """Return a copy for `Node.serve`. Unlike `implement`, this keeps a wrapper of the function."""
+    check_count("max_concurrent", limit)
+    serving = replace(serve_options_of(function), max_concurrent=limit)
+    return RemoteFunction(
+        function._definition, function._implementation, function._options, serving
+    )
 
 
 class _Decorator(Protocol):
@@ -293,9 +377,10 @@ def _exception_classes(raises: Any) -> tuple[type[Exception], ...]:
     classes = tuple(raises) if isinstance(raises, Iterable) else (raises,)
     if not all(isinstance(cls, type) and issubclass(cls, Exception) for cls in classes):
         raise ConfigurationError(f"raises must list exception classes, got {safe_repr(raises)}")
-    if len({cls.__name__ for cls in classes}) < len(set(classes)):
+    if len(set(map(class_path, classes))) < len(set(classes)):
         raise ConfigurationError(
-            f"the classes in raises must have different names, got {safe_repr(raises, 200)}"
+            "the classes in raises must differ in their names or modules, "
+            f"got {safe_repr(raises, 200)}"
         )
     return classes
 
@@ -308,7 +393,7 @@ def _check_function(function: Any) -> None:
             "function and use its method implement()"
         )
 
-    if next(iter(inspect.signature(function).parameters), None) == "self":
+    if next(iter(signature_of(function).parameters), None) == "self":
         raise ConfigurationError(
             f"@remote cannot decorate the method {safe_repr(function)}: declare a function "
             "without `self`, and serve function.implement(instance.method)"
@@ -328,4 +413,26 @@ def _choose_name(function: Callable[..., Any], name: object) -> str:
         raise ConfigurationError(
             f"name must be a string of 1 to {MAX_NAME_CHARS} characters, got {safe_repr(chosen)}"
         )
+
+    if name is None and _is_anonymous_wrapper(function):
+        _warn_of_anonymous_wrapper(function_name(function), printable(chosen))
     return chosen
+
+
+def _is_anonymous_wrapper(function: Callable[..., Any]) -> bool:
+    """Return whether a function looks like the result of a decorator without `functools.wraps`."""
+    kinds = [parameter.kind for parameter in signature_of(function).parameters.values()]
+    takes_anything = kinds == [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
+    return takes_anything and "<locals>" in function_name(function)
+
+
+@cache
+def _warn_of_anonymous_wrapper(qualified_name: str, name: str) -> None:
+    logger.warning(
+        "@remote got %s(*args, **kwargs), which looks like the wrapper of a decorator. Every "
+        "function with that decorator is then named '%s', so that one can get the calls of "
+        "another, and its annotations are lost. Use functools.wraps in the decorator, or pass "
+        "name=... to @remote",
+        qualified_name,
+        name,
+    )

@@ -1,80 +1,144 @@
 """Turns a remote function into the function of one term that a job worker or stream server runs.
 
-The conversions happen where the function runs: in its thread, task or worker process.
+This module decides where the function runs: in a thread, a task or a worker process. The steps of
+each call are in `invocation`.
 """
 
 from __future__ import annotations
 
 import inspect
+import logging
 import pickle  # noqa: TID251 - only for this program and its own processes
-import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Callable
+from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any
-
-import trio
+from typing import Any, NamedTuple
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._execution.executors import decorate
-from barnacle_trio._execution.failure import DeclaredError
-from barnacle_trio._execution.item_buffer import check_yields_items
+from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.process_executor import InProcess, in_process
 from barnacle_trio._platform.processes import usable_cores
 from barnacle_trio._util.callables import function_name, is_async
 from barnacle_trio.etf import Limits
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
-from .function import Definition
+from .function import (
+    Definition,
+    RemoteFunction,
+    ServeOptions,
+    definition_of,
+    is_wrapper,
+    serve_options_of,
+)
+from .invocation import Handler as Handler
+from .invocation import Invoker
 from .signature import returns_async_iterator, yields
-from .tracing import server_span
+
+logger = logging.getLogger("barnacle_trio.node")
 
 DEFAULT_ASYNC_CONCURRENCY = 100
 
-Handler = Callable[[Any], Any]
+_ASYNC_LIBRARIES = frozenset({"asyncio", "trio", "anyio", "uvloop"})
+
 Adapter = Callable[[Handler], Handler]
 
 
-def create_handler(
-    definition: Definition,
-    implementation: Callable[..., Any],
-    limits: Limits,
-    adapt: Adapter | None,
-) -> tuple[Handler, int]:
-    """Return the function to serve, and how many of its calls may run at a time.
+class Served(NamedTuple):
+    """A function that is ready to be served. If ``batch`` is over 1, ``handler`` takes lists."""
+
+    definition: Definition
+    handler: Handler
+    max_concurrent: int
+    batch: int
+
+
+def prepare(
+    function: RemoteFunction[..., Any], node: str, limits: Limits, adapt: Adapter | None
+) -> Served:
+    """Create the handler with which ``node`` serves a function.
 
     ``adapt`` is applied to the handler, which is an `InProcess` if it runs in worker processes.
 
     Raises:
       ConfigurationError: the implementation does not fit the definition.
     """
+    definition = definition_of(function, "serve")
+    implementation = function.implementation
     needs_process = definition.in_process
     if isinstance(implementation, InProcess):
         needs_process = True
         implementation = implementation.function
 
-    name = definition.name
+    name = definition.label
+    runs_async = _is_async(definition, implementation)
     if not definition.signature.is_stream and yields(implementation):
         raise ConfigurationError(
             f"the implementation of {name}() yields, but its declaration does not: annotate the "
             "result as Iterator[...] or AsyncIterator[...]"
         )
-
-    if not needs_process:
-        default = DEFAULT_ASYNC_CONCURRENCY if _is_async(definition, implementation) else 1
-        handler = decorate(implementation, partial(_wrap, definition))
-        return handler if adapt is None else adapt(handler), definition.max_concurrent or default
-
-    if _is_async(definition, implementation):
+    if needs_process and runs_async:
         raise ConfigurationError(
             f"{name}() is async, but in_process=True needs a plain function: remove one of the two"
         )
-    handler = in_process(_ProcessHandler(definition, implementation, limits))
-    return handler if adapt is None else adapt(handler), definition.max_concurrent or usable_cores()
+
+    options = _check_wrapper(definition, serve_options_of(function), needs_process)
+    handler: Handler
+    if needs_process:
+        handler = in_process(_ProcessHandler(definition, implementation, options, node, limits))
+        default = usable_cores()
+    else:
+        handler = decorate(implementation, partial(_create_handler, definition, options, node))
+        # Only calls that wait can form a batch, and with 100 slots hardly any would.
+        default = DEFAULT_ASYNC_CONCURRENCY if runs_async and options.batch is None else 1
+
+    return Served(
+        definition,
+        handler if adapt is None else adapt(handler),
+        max_concurrent=options.max_concurrent or definition.max_concurrent or default,
+        batch=options.batch or 1,
+    )
+
+
+def _check_wrapper(
+    definition: Definition, options: ServeOptions, needs_process: bool
+) -> ServeOptions:
+    """Return the options that can be used with a decorator above ``@remote``. Log what cannot."""
+    decorated = definition.find_in_module()
+    if options.wrapper is None:
+        is_skipped = is_wrapper(decorated)  # `implement` and `options` return copies without it.
+    else:
+        is_skipped = needs_process and options.wrapper is not decorated
+
+    if is_skipped:
+        logger.warning(
+            "remote calls of %s() skip a decorator that is above @remote, because the worker runs "
+            "a copy of the function. Put the decorator below @remote, or on the implementation",
+            definition.label,
+        )
+        return replace(options, wrapper=None)
+
+    if options.wrapper is not None and (options.batch or 1) > 1:
+        logger.warning(
+            "%s() runs in batches of one, because its decorator takes single calls. Put a "
+            "decorator that takes lists on the implementation instead",
+            definition.label,
+        )
+        return replace(options, batch=1)
+    return options
+
+
+def _create_handler(
+    definition: Definition, options: ServeOptions, node: str, function: Callable[..., Any]
+) -> Handler:
+    invoker = Invoker(definition, function, options, node)
+    return invoker.create_handler(is_async=_is_async(definition, function))
 
 
 def _is_async(definition: Definition, function: Callable[..., Any]) -> bool:
     """Return whether a function is async, even behind a decorator whose wrapper is not."""
-    candidates = (function, inspect.unwrap(function), type(function).__call__)
+    wrapped = inspect.unwrap(function, stop=_starts_event_loop)
+    candidates = (function, wrapped, type(function).__call__)
     if any(is_async(each) or inspect.isasyncgenfunction(each) for each in candidates):
         return True
     if any(map(yields, candidates)):
@@ -84,138 +148,22 @@ def _is_async(definition: Definition, function: Callable[..., Any]) -> bool:
     return returns_async_iterator(function)
 
 
-def _wrap(definition: Definition, function: Callable[..., Any]) -> Handler:
-    """Return a handler of the same kind as ``function``, so that it gets the right executor."""
-    invoker = _Invoker(definition, function)
-    if definition.signature.is_stream:
-        create = _async_stream_handler if _is_async(definition, function) else _stream_handler
-    else:
-        create = _async_call_handler if _is_async(definition, function) else _call_handler
+def _starts_event_loop(wrapper: Callable[..., Any]) -> bool:
+    """Return whether a wrapper runs its async function to the end, as with `asyncio.run`.
 
-    handler = create(invoker)
-    handler.__qualname__ = definition.name  # For logs.
-    return handler
-
-
-class _Invoker:
-    """The steps that all kinds of handlers share. As a context manager, it translates errors."""
-
-    def __init__(self, definition: Definition, function: Callable[..., Any]) -> None:
-        self.name = definition.name
-        self.dump = definition.signature.dump_result
-        self._signature = definition.signature
-        self._exceptions = definition.exceptions
-        self._function = function
-        self._is_declaration = function is definition.function
-
-    def load(self, request: Any) -> Callable[[], Any]:
-        """Return the function, bound to the arguments in a request."""
-        args, kwargs = self._signature.load_request(request)
-        if not self._is_declaration:
-            args, kwargs = self._signature.with_defaults(args, kwargs)
-        return partial(self._function, *args, **kwargs)
-
-    async def finish(self, result: Awaitable[Any]) -> Any:
-        """Complete a call whose function, such as a lambda, has returned an awaitable."""
-        with self:
-            return self.dump(await result)
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        if not isinstance(error, Exception):
-            return
-
-        if self._is_declaration and _is_placeholder(error, self._function):
-            raise NotImplementedError(
-                f"{self.name}() is only declared: the worker must serve "
-                f"{self.name}.implement(function) instead of {self.name}"
-            ).with_traceback(error.__traceback__) from None
-
-        term = self._exceptions.dump(error)
-        if term is not None:
-            raise DeclaredError(error, term)
-
-
-def _is_placeholder(error: Exception, function: Callable[..., Any]) -> bool:
-    """Return whether an error is a bare ``raise NotImplementedError`` in the function itself."""
-    if type(error) is not NotImplementedError or error.args:
+    Such a wrapper needs a thread, while one that returns the coroutine may need the node's loop.
+    Trying either would repeat side effects, so the names that the wrapper uses decide.
+    """
+    code = getattr(wrapper, "__code__", None)
+    names = set() if code is None else {*code.co_names, *code.co_freevars}
+    if names & {"get_running_loop", "is_running"}:  # It adapts to a running loop by itself.
         return False
-    *_, (frame, _line) = traceback.walk_tb(error.__traceback__)
-    return frame.f_code is getattr(inspect.unwrap(function), "__code__", None)
+    if "run" not in names:
+        return bool(names & {"run_until_complete", "async_to_sync"})
 
-
-def _call_handler(invoker: _Invoker) -> Handler:
-    def call(request: Any) -> Any:
-        with invoker, server_span(invoker.name, request):
-            result = invoker.load(request)()
-            return invoker.finish(result) if inspect.iscoroutine(result) else invoker.dump(result)
-
-    return call
-
-
-def _async_call_handler(invoker: _Invoker) -> Handler:
-    async def call(request: Any) -> Any:
-        with invoker, server_span(invoker.name, request):
-            return invoker.dump(await invoker.load(request)())
-
-    return call
-
-
-def _stream_handler(invoker: _Invoker) -> Handler:
-    def stream(request: Any) -> Iterator[Any]:
-        with invoker, server_span(invoker.name, request):
-            iterable = invoker.load(request)()
-            check_yields_items(iterable)
-            if hasattr(iterable, "__aiter__") and not hasattr(iterable, "__iter__"):
-                raise _wrong_kind_error(invoker.name, "an async iterator", "async def")
-            items = iter(iterable)
-            try:
-                yield from map(invoker.dump, items)
-            finally:
-                if hasattr(items, "close"):
-                    items.close()
-
-    return stream
-
-
-def _async_stream_handler(invoker: _Invoker) -> Handler:
-    async def stream(request: Any) -> AsyncIterator[Any]:  # noqa: ASYNC900 - executors close it
-        with invoker, server_span(invoker.name, request):
-            iterable = invoker.load(request)()
-            if inspect.iscoroutine(iterable):
-                iterable = await iterable
-            if hasattr(iterable, "__iter__") and not hasattr(iterable, "__aiter__"):
-                raise _wrong_kind_error(invoker.name, "a plain iterable", "def")
-            items: Any = aiter(iterable)
-            try:
-                next_item = anext(items)
-                while True:
-                    term = invoker.dump(await next_item)
-                    try:
-                        yield term  # noqa: ASYNC119 - see above
-                    except trio.Cancelled as cancelled:  # noqa: ASYNC103 - it is passed on
-                        # The generator may have yielded inside the scope that was cancelled.
-                        if not hasattr(items, "athrow"):
-                            raise
-                        next_item = items.athrow(cancelled)
-                    else:
-                        next_item = anext(items)
-            except StopAsyncIteration:
-                pass
-            finally:
-                if hasattr(items, "aclose"):
-                    await items.aclose()  # noqa: ASYNC102 - it is cancelled like any user code
-
-    return stream
-
-
-def _wrong_kind_error(name: str, returned: str, keyword: str) -> TypeError:
-    return TypeError(
-        f"the implementation of {name}() returned {returned}: write it as a generator, "
-        f"with `{keyword}` and `yield`"
-    )
+    imported_run = getattr(wrapper, "__globals__", {}).get("run")
+    names.add(getattr(imported_run, "__module__", "").partition(".")[0])
+    return bool(names & _ASYNC_LIBRARIES)
 
 
 class _ProcessHandler:
@@ -226,15 +174,23 @@ class _ProcessHandler:
     """
 
     def __init__(
-        self, definition: Definition, function: Callable[..., Any], limits: Limits
+        self,
+        definition: Definition,
+        function: Callable[..., Any],
+        options: ServeOptions,
+        node: str,
+        limits: Limits,
     ) -> None:
-        self.__qualname__ = definition.name
+        self.__qualname__ = definition.label
         implementation = None if function is definition.function else function
+        has_wrapper = options.wrapper is not None
         try:
-            self._pickled = pickle.dumps((definition, implementation, limits))
+            self._pickled = pickle.dumps(
+                (definition, implementation, options.batch, has_wrapper, str(node), limits)
+            )
         except Exception as error:
             raise ConfigurationError(
-                f"{definition.name}() has in_process=True, but another process cannot load it "
+                f"{definition.label}() has in_process=True, but another process cannot load it "
                 f"({error}): define it with `def` at the top level of a module"
             ) from error
 
@@ -251,10 +207,29 @@ class _ProcessHandler:
 @lru_cache
 def _load_handler(pickled: bytes) -> Handler:
     """Create a handler in a worker process, once for all its calls."""
-    definition, implementation, limits = pickle.loads(pickled)  # noqa: S301 - from the parent
-    handler = _wrap(definition, definition.function if implementation is None else implementation)
+    parts = pickle.loads(pickled)  # noqa: S301 - from the parent
+    definition, implementation, batch, has_wrapper, node, limits = parts
+    function = definition.function if implementation is None else implementation
+    options = ServeOptions(batch, wrapper=definition.find_in_module() if has_wrapper else None)
+
+    handler = _create_handler(definition, options, node, function)
     if definition.signature.is_stream:
         return handler
+    if (batch or 1) > 1:
+        return lambda requests: [_encode_outcome(outcome, limits) for outcome in handler(requests)]
+    return lambda request: _encode(handler(request), limits)
 
+
+def _encode(term: Any, limits: Limits) -> Encoded:
     # A term can refer to memory, such as that of an array, in a way that cannot be pickled.
-    return lambda request: Encoded(bytes(encode_bare(handler(request), limits=limits)))
+    return Encoded(bytes(encode_bare(term, limits=limits)))
+
+
+def _encode_outcome(outcome: Any, limits: Limits) -> Encoded | PickledFailure:
+    """Prepare the term or the exception of one call of a batch for the parent process."""
+    if isinstance(outcome, BaseException):
+        return PickledFailure.capture(outcome)
+    try:
+        return _encode(outcome, limits)
+    except Exception as error:
+        return PickledFailure.capture(error)

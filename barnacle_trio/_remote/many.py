@@ -23,7 +23,7 @@ from barnacle_trio.etf import EncodeError
 from .caller import Caller, call_definition, load_result
 from .directory import Directory, NotServedError
 from .function import CallOptions, Definition, options_of
-from .tracing import end_span, start_client_span
+from .tracing import end_span, record_worker, start_client_span
 
 
 def open_calls(
@@ -140,6 +140,7 @@ class _CallFeeder(Feeder):
 
     def job_done(self, job: PendingJob, result: Job, size: int) -> None:
         _start, span = self._calls.pop(job)
+        record_worker(span, result.node)
         if job.attempt:
             self._last_progress = trio.current_time()
 

@@ -16,7 +16,10 @@ TRACE = Atom("trace")
 
 # The keys of a declared exception.
 CLASS = Atom("class")
+PATH = Atom("path")
 ATTRIBUTES = Atom("attributes")
+MESSAGE = Atom("message")
+ERRORS = Atom("errors")
 RECORD = Atom("record")
 
 

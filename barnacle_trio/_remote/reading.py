@@ -20,7 +20,7 @@ from barnacle_trio.etf._encode import pre_encode
 from .caller import Caller
 from .directory import NOPROC, group_of
 from .function import CallOptions, Definition, definition_of, options_of
-from .tracing import end_span, start_client_span
+from .tracing import end_span, record_worker, start_client_span
 
 # Seconds before servers are tried again, if all of them were gone or draining.
 RETRY_DELAY = 0.05
@@ -175,6 +175,7 @@ class RemoteStream:
                 await self._host.connect_peer(node)
 
             server = await self._find_server()
+            record_worker(self._span, server.node.name)
             reader = self._reader_stack.enter_context(self._host.open_stream_reader(server))
             try:
                 await reader.open(self._host.messaging.send, self._request)

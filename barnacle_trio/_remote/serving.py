@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any
 
 import trio
 
@@ -16,17 +16,11 @@ from barnacle_trio._util.background import open_background
 from barnacle_trio.distribution._processes.gen_server import GenServer
 from barnacle_trio.etf import Pid
 from .caller import Caller
-from .function import CallOptions, Definition, RemoteFunction, definition_of
-from .handler import Adapter, Handler, create_handler
+from .function import CallOptions, RemoteFunction
+from .handler import Adapter, Served, prepare
 from .host import Host
 from .protocol import ERPC_MODULE
 from .workers import announce_drain
-
-
-class _Served(NamedTuple):
-    definition: Definition
-    handler: Handler
-    max_concurrent: int
 
 
 class FunctionServer:
@@ -49,12 +43,13 @@ class FunctionServer:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve functions until cancelled or closed. See `create_handler` for ``adapt``."""
+        """Serve functions until cancelled or closed. See `prepare` for ``adapt``."""
         self._host.check_open()
         if not functions:
             raise ConfigurationError("serve() expects at least one function")
 
-        prepared = [self._prepare(function, adapt) for function in functions]
+        limits = payload_limits(self._host.processes.signals.limits)
+        prepared = [prepare(function, self._host.name, limits, adapt) for function in functions]
         names = [served.definition.name for served in prepared]
         for name in names:
             if name in self._names or names.count(name) > 1:
@@ -76,14 +71,8 @@ class FunctionServer:
         finally:
             self._names.difference_update(names)
 
-    def _prepare(self, function: RemoteFunction[..., Any], adapt: Adapter | None) -> _Served:
-        definition = definition_of(function, "serve")
-        limits = payload_limits(self._host.processes.signals.limits)
-        handler, slots = create_handler(definition, function.implementation, limits, adapt)
-        return _Served(definition, handler, slots)
-
     async def _serve_one(  # noqa: ASYNC128 - task_status is forwarded
-        self, served: _Served, ended: trio.Event, *, task_status: trio.TaskStatus[Pid]
+        self, served: Served, ended: trio.Event, *, task_status: trio.TaskStatus[Pid]
     ) -> None:
         if served.definition.signature.is_stream:
             await self._serve_streams(served, task_status)
@@ -92,7 +81,7 @@ class FunctionServer:
         ended.set()
 
     async def _serve_calls(  # noqa: ASYNC128 - task_status is forwarded
-        self, served: _Served, task_status: trio.TaskStatus[Pid]
+        self, served: Served, task_status: trio.TaskStatus[Pid]
     ) -> None:
         host = self._host
         definition = served.definition
@@ -106,7 +95,9 @@ class FunctionServer:
 
         with host.exposed.expose({(ERPC_MODULE, definition.name): call_by_erpc}):
             await serve_worker(
-                WorkerOptions(definition.wire_name, served.handler, served.max_concurrent, batch=1),
+                WorkerOptions(
+                    definition.wire_name, served.handler, served.max_concurrent, served.batch
+                ),
                 processes=host.processes,
                 groups=host.groups,
                 executors=host.executors,
@@ -115,7 +106,7 @@ class FunctionServer:
             )
 
     async def _serve_streams(  # noqa: ASYNC128 - task_status is forwarded
-        self, served: _Served, task_status: trio.TaskStatus[Pid]
+        self, served: Served, task_status: trio.TaskStatus[Pid]
     ) -> None:
         host = self._host
         name = served.definition.wire_name

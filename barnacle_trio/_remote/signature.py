@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from barnacle_trio._conversion.api import ConversionError, Style, converter_for
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr, shorten
+from barnacle_trio._util.callables import signature_of
 from barnacle_trio.etf import Atom
 from .protocol import ARGS, KWARGS, named_items
 
@@ -36,9 +37,9 @@ class Signature:
     """
 
     def __init__(self, function: Callable[..., Any], name: str, style: Style) -> None:
-        self._name = name
+        self.name = name
         self._style = style
-        self._signature = inspect.signature(function)
+        self._signature = signature_of(function)
         hints = self._resolve_annotations(function)
 
         self._positional: list[_Slot] = []
@@ -60,12 +61,22 @@ class Signature:
         else:
             self._result = self._slot("result", result)
 
+    @property
+    def has_fixed_parameters(self) -> bool:
+        """Whether there is at least one parameter, and neither ``*args`` nor ``**kwargs``."""
+        is_variadic = self._extra_positional or self._extra_keywords
+        return bool(self._signature.parameters) and not is_variadic
+
     def _resolve_annotations(self, function: Callable[..., Any]) -> dict[str, Any]:
+        # Python 3.12 before 3.12.4 does not find the `T` of `def first[T](...)` by itself.
+        type_parameters = {p.__name__: p for p in getattr(function, "__type_params__", ())}
         try:
-            return typing.get_type_hints(function, include_extras=True)
+            return typing.get_type_hints(
+                function, localns=type_parameters or None, include_extras=True
+            )
         except Exception as error:
             raise ConfigurationError(
-                f"{self._name}(): cannot evaluate its annotations ({error}). They are needed at "
+                f"{self.name}(): cannot evaluate its annotations ({error}). They are needed at "
                 "run time: define or import the types at the top level of the module, and not "
                 "under TYPE_CHECKING"
             ) from error
@@ -97,7 +108,7 @@ class Signature:
         origin = typing.get_origin(annotation) or annotation
         if origin not in (*_ITERATORS, abc.Iterable, Any):
             raise ConfigurationError(
-                f"{self._name}() yields, so its return annotation must be Iterator[...] or "
+                f"{self.name}() yields, so its return annotation must be Iterator[...] or "
                 f"AsyncIterator[...], got {safe_repr(annotation)}"
             )
         return next(iter(typing.get_args(annotation)), Any)
@@ -106,7 +117,7 @@ class Signature:
         try:
             converter = converter_for(annotation, self._style)
         except ConfigurationError as error:
-            raise ConfigurationError(f"{self._name}(): {position}: {error}") from None
+            raise ConfigurationError(f"{self.name}(): {position}: {error}") from None
         return _Slot(position, converter.dump, converter.load)
 
     # -- arguments --------------------------------------------------------------------------------
@@ -136,8 +147,8 @@ class Signature:
             keywords = named_items(request[KWARGS]) if KWARGS in request else {}
         if type(terms) is not list or keywords is None:
             raise TypeError(
-                f"{self._name}(): expected a map with the list `args` and the keywords `kwargs`, "
-                f"got {safe_repr(request)}"
+                f"{self.name}(): expected a map with the list `args` and the keywords `kwargs`, "
+                f"got {_outline(request)}"
             )
 
         self.check_binding(terms, keywords)
@@ -182,7 +193,7 @@ class Signature:
             if name not in self._keywords and self._extra_keywords is None:
                 problem = f"unexpected keyword argument {shorten(name)}"
                 if name in _CALL_OPTIONS:
-                    problem += f" (for the call option, use {self._name}.options({name}=...))"
+                    problem += f" (for the call option, use {self.name}.options({name}=...))"
                 raise self._binding_error(problem)
             if self._indexes.get(name, count) < count:
                 raise self._binding_error(f"multiple values for the argument {name!r}")
@@ -200,8 +211,8 @@ class Signature:
             )
             for parameter in self._signature.parameters.values()
         ]
-        signature = f"{self._name}{inspect.Signature(parameters)}"
-        return TypeError(f"{self._name}(): {problem}; the signature is {signature}")
+        signature = f"{self.name}{inspect.Signature(parameters)}"
+        return TypeError(f"{self.name}(): {problem}; the signature is {signature}")
 
     def _positional_slot(self, index: int) -> _Slot:
         slot = self._extra_positional
@@ -229,8 +240,17 @@ class Signature:
         try:
             return convert(value)
         except ConversionError as error:
-            located = error.within(f"{self._name}(): {slot.position}")
+            located = error.within(f"{self.name}(): {slot.position}")
             raise located.with_traceback(None) from error.__cause__
+
+
+def _outline(request: Any) -> str:
+    """Describe a malformed request without its values, which could be secrets."""
+    if type(request) is not dict:
+        return f"a value of type {type(request).__name__}"
+    if type(request.get(ARGS, [])) is not list:
+        return f"`args` of type {type(request[ARGS]).__name__}"
+    return "`kwargs` that are not a keyword list or a map with names as keys"
 
 
 class _Default:

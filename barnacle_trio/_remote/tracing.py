@@ -6,26 +6,31 @@ OpenTelemetry is used only if the program has imported it and has set a tracer p
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from barnacle_trio._errors import RemoteError
 from barnacle_trio.etf import Atom
 from .protocol import TRACE
 
 if TYPE_CHECKING:
+    from opentelemetry.context import Context
     from opentelemetry.trace import Span, Tracer, TracerProvider
 
 # Limits for the trace context that a peer sends.
 MAX_HEADERS = 16
 MAX_HEADER_BYTES = 8192
 
-_NO_SPAN = nullcontext()
+
+class CallSpan(NamedTuple):
+    """A span, and the context in which it is current. That context also holds the baggage."""
+
+    span: Span
+    context: Context
 
 
-def start_client_span(name: str, request: dict[Atom, Any]) -> Span | None:
+def start_client_span(name: str, request: dict[Atom, Any]) -> CallSpan | None:
     """Start the caller's span, and add its context to the request. `end_span` must follow."""
     tracer = _find_tracer()
     if tracer is None:
@@ -34,49 +39,66 @@ def start_client_span(name: str, request: dict[Atom, Any]) -> Span | None:
     from opentelemetry import propagate, trace
 
     span = tracer.start_span(name, kind=trace.SpanKind.CLIENT, attributes=_attributes(name))
+    context = trace.set_span_in_context(span)
     headers: dict[str, str] = {}
-    propagate.inject(headers, trace.set_span_in_context(span))
+    propagate.inject(headers, context)
     request[TRACE] = headers
-    return span
+    return CallSpan(span, context)
 
 
-def end_span(span: Span | None, error: BaseException | None = None) -> None:
-    """End a span, and record the call's exception. A cancellation does not count as an error."""
-    if span is None:
-        return
-
-    if isinstance(error, Exception):
-        from opentelemetry.trace import StatusCode
-
-        span.record_exception(error)
-        span.set_attribute("error.type", type(error).__qualname__)
-        span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
-    span.end()
-
-
-def server_span(name: str, request: Any) -> AbstractContextManager[None]:
-    """Return a block in which the worker's span is current, as a child of the caller's span."""
+def start_server_span(name: str, node: str, request: Any) -> CallSpan | None:
+    """Start the worker's span, as a child of the caller's span. `end_span` must follow."""
     tracer = _find_tracer()
-    return _NO_SPAN if tracer is None else _server_span(tracer, name, request)
+    if tracer is None:
+        return None
 
-
-@contextmanager
-def _server_span(tracer: Tracer, name: str, request: Any) -> Iterator[None]:
     from opentelemetry import context, propagate, trace
 
     # An empty context is the base, because the span around `Node.serve` is not this call's parent.
     parent = propagate.extract(_read_headers(request), context.Context())
-    span = tracer.start_span(name, parent, trace.SpanKind.SERVER, _attributes(name))
-    token = context.attach(trace.set_span_in_context(span, parent))
-    try:
-        yield
-    except BaseException as error:
-        end_span(span, error)
-        raise
-    else:
-        end_span(span)
-    finally:
+    attributes = _attributes(name) | _worker_attributes(node)
+    span = tracer.start_span(name, parent, trace.SpanKind.SERVER, attributes)
+    return CallSpan(span, trace.set_span_in_context(span, parent))
+
+
+def activate_span(call: CallSpan | None) -> Any:
+    """Make a span current in this thread or task, and return a token for `deactivate_span`."""
+    if call is None:
+        return None
+
+    from opentelemetry import context
+
+    return context.attach(call.context)
+
+
+def deactivate_span(token: Any) -> None:
+    """Undo `activate_span`."""
+    if token is not None:
+        from opentelemetry import context
+
         context.detach(token)
+
+
+def record_worker(call: CallSpan | None, node: str | None) -> None:
+    """Add the node that got a call to the caller's span."""
+    if call is not None and node is not None:
+        call.span.set_attributes(_worker_attributes(node))
+
+
+def end_span(call: CallSpan | None, error: BaseException | None = None) -> None:
+    """End a span, and record the call's exception. A cancellation does not count as an error."""
+    if call is None:
+        return
+
+    span = call.span
+    if isinstance(error, Exception):
+        from opentelemetry.trace import StatusCode
+
+        remote_type = error.type_name if isinstance(error, RemoteError) else None
+        span.record_exception(error)
+        span.set_attribute("error.type", remote_type or type(error).__qualname__)
+        span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
+    span.end()
 
 
 def _read_headers(request: Any) -> dict[str, str]:
@@ -92,7 +114,12 @@ def _read_headers(request: Any) -> dict[str, str]:
 
 
 def _attributes(name: str) -> dict[str, str]:
-    return {"rpc.system": "barnacle_trio", "rpc.method": name}
+    # ``rpc.system`` is the older name of ``rpc.system.name``.
+    return {"rpc.system.name": "barnacle_trio", "rpc.system": "barnacle_trio", "rpc.method": name}
+
+
+def _worker_attributes(node: str) -> dict[str, str]:
+    return {"barnacle.worker": str(node), "server.address": node.partition("@")[2]}
 
 
 def _find_tracer() -> Tracer | None:

@@ -4,7 +4,20 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
+from collections.abc import Callable
 from typing import Any
+
+from barnacle_trio._errors import printable
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Like `inspect.signature`, but annotations may use names that are not defined yet."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function)
 
 
 def is_async(function: Any) -> bool:
@@ -56,7 +69,7 @@ def accepts_one_argument(function: object) -> bool:
         return False
 
     try:
-        inspect.signature(function).bind(None)
+        signature_of(function).bind(None)
     except TypeError:
         return False
     except ValueError:  # Some built-in functions have no signature.
@@ -73,4 +86,4 @@ def _unwrap_partial(function: Any) -> Any:
 def function_name(function: object) -> str:
     """Return a function's name for logs. Its `repr` could reveal secrets in bound arguments."""
     function = _unwrap_partial(function)
-    return str(getattr(function, "__qualname__", type(function).__qualname__))
+    return printable(str(getattr(function, "__qualname__", type(function).__qualname__)))

@@ -1,0 +1,333 @@
+"""The steps of a call at its worker: convert, run, trace, and translate errors.
+
+They all happen where the function runs: in its thread, task or worker process.
+"""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
+from typing import Any, Self
+
+import trio
+
+from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._execution.item_buffer import check_yields_items
+from .batches import Arguments, call_as_batch, call_with_lists, split_results
+from .function import Definition, ServeOptions
+from .tracing import activate_span, deactivate_span, end_span, start_server_span
+
+Handler = Callable[[Any], Any]
+
+
+class Invoker:
+    """What all calls of one served function share."""
+
+    def __init__(
+        self, definition: Definition, function: Callable[..., Any], options: ServeOptions, node: str
+    ) -> None:
+        self.definition = definition
+        self.name = definition.label
+        self.signature = definition.signature
+        self.node = node
+        self._is_declaration = function is definition.function and options.batch is None
+        self._takes_batches = (options.batch or 1) > 1
+
+        if options.wrapper is not None:
+            function = options.wrapper
+        elif options.batch == 1:
+            function = partial(call_as_batch, self.signature, function)
+        self.function = function
+
+    def create_handler(self, *, is_async: bool) -> Handler:
+        """Return a handler of the same kind as the function, so that it gets the right executor."""
+        if self.signature.is_stream:
+            create = _async_stream_handler if is_async else _stream_handler
+        elif self._takes_batches:
+            create = _async_batch_handler if is_async else _batch_handler
+        else:
+            create = _async_call_handler if is_async else _call_handler
+
+        handler = create(self)
+        handler.__qualname__ = self.name  # For logs.
+        return handler
+
+    def load(self, request: Any) -> Arguments:
+        """Return the arguments in a request."""
+        try:
+            args, kwargs = self.signature.load_request(request)
+        except ConversionError as error:
+            raise error from None  # The cause is a constructor's error, which may quote a secret.
+        return (
+            (args, kwargs) if self._is_declaration else self.signature.with_defaults(args, kwargs)
+        )
+
+    def dump(self, value: Any) -> Any:
+        """Return the term for a result, or for an item of a stream."""
+        try:
+            return self.signature.dump_result(value)
+        except ConversionError as error:
+            raise error from None
+
+    def translate(self, error: BaseException) -> BaseException:
+        """Return the exception with which a call fails if its function has raised ``error``."""
+        if not isinstance(error, Exception):
+            return error
+
+        if self._is_declaration and _is_placeholder(error, self.definition.function):
+            advice = NotImplementedError(
+                f"{self.name}() is only declared: the worker must serve "
+                f"{self.name}.implement(function) instead of {self.name}"
+            )
+            advice.__suppress_context__ = True
+            return advice.with_traceback(error.__traceback__)
+        return self.definition.exceptions.declare(error)
+
+
+def _is_placeholder(error: Exception, function: Callable[..., Any]) -> bool:
+    """Return whether an error is a bare ``raise NotImplementedError`` in the function itself."""
+    if type(error) is not NotImplementedError or error.args or error.__traceback__ is None:
+        return False
+    *_, (frame, _line) = traceback.walk_tb(error.__traceback__)
+    return frame.f_code is getattr(inspect.unwrap(function), "__code__", None)
+
+
+# -- single calls ---------------------------------------------------------------------------------
+
+
+class _Call:
+    """One call or stream. In a ``with`` block, its span is current, and an exception ends it."""
+
+    __slots__ = ("_conversion_failed", "_invoker", "_request", "_token", "span")
+
+    def __init__(self, invoker: Invoker, request: Any) -> None:
+        self._invoker = invoker
+        self._request = request
+        self._conversion_failed = False
+        self.span = start_server_span(invoker.definition.name, invoker.node, request)
+
+    def start(self) -> Any:
+        """Call the function, and return what it returns."""
+        try:
+            args, kwargs = self._invoker.load(self._request)
+        except Exception:
+            self._conversion_failed = True
+            raise
+        return self._invoker.function(*args, **kwargs)
+
+    def dump(self, value: Any) -> Any:
+        """Return the term for the result, or for an item of a stream."""
+        try:
+            return self._invoker.dump(value)
+        except Exception:
+            self._conversion_failed = True
+            raise
+
+    def complete(self, result: Any) -> Any:
+        """End a successful call, and return the term for its result."""
+        term = self.dump(result)
+        end_span(self.span)
+        return term
+
+    def __enter__(self) -> Self:
+        self._token = activate_span(self.span)
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        deactivate_span(self._token)
+        if error is None:
+            return
+
+        end_span(self.span, error)
+        # A `ConversionError` is a `ValueError`, but must not pass for one that the function raised.
+        if not self._conversion_failed:
+            translated = self._invoker.translate(error)
+            if translated is not error:
+                try:
+                    raise translated
+                finally:
+                    del translated  # Its traceback refers to this frame.
+
+
+def _call_handler(invoker: Invoker) -> Handler:
+    def handle(request: Any) -> Any:
+        with _Call(invoker, request) as call:
+            result = call.start()
+            if inspect.iscoroutine(result):  # As from a lambda that calls an async function.
+                return _finish_call(call, result)
+            return call.complete(result)
+
+    return handle
+
+
+async def _finish_call(call: _Call, result: Awaitable[Any]) -> Any:
+    with call:
+        return call.complete(await result)
+
+
+def _async_call_handler(invoker: Invoker) -> Handler:
+    async def handle(request: Any) -> Any:
+        with _Call(invoker, request) as call:
+            return call.complete(await _resolve(call.start()))
+
+    return handle
+
+
+async def _resolve(result: Any) -> Any:
+    """Await a result if necessary. The plain wrapper of an async function may return a value."""
+    return await result if inspect.isawaitable(result) else result
+
+
+# -- batches --------------------------------------------------------------------------------------
+
+
+class _Batch:
+    """Calls that run together. `outcomes` gets a term or an exception for each of them.
+
+    In a ``with`` block, the span of the first call is current, and an `Exception` becomes the
+    outcome of all unfinished calls.
+    """
+
+    def __init__(self, invoker: Invoker, requests: list[Any]) -> None:
+        self._invoker = invoker
+        self.outcomes: list[Any] = [None] * len(requests)
+        self._arguments: list[Arguments] = []
+        self._unfinished = {  # Spans, by the index of the call.
+            index: start_server_span(invoker.definition.name, invoker.node, request)
+            for index, request in enumerate(requests)
+        }
+
+        for index, request in enumerate(requests):
+            try:
+                self._arguments.append(invoker.load(request))
+            except Exception as error:
+                self._end(index, error, error)
+
+    def start(self) -> Any:
+        """Call the function with the calls whose arguments are valid, if there are any."""
+        return call_with_lists(self._invoker.function, self._arguments) if self._arguments else []
+
+    def complete(self, results: Any) -> None:
+        """Give each call its part of what the function has returned."""
+        indexes = list(self._unfinished)
+        try:
+            values = split_results(self._invoker.name, results, len(indexes))
+        except TypeError as error:
+            self._end_all(error, error)
+            return
+
+        for index, value in zip(indexes, values, strict=True):
+            if isinstance(value, BaseException):
+                self._end(index, self._invoker.translate(value), value)
+                continue
+            try:
+                self._end(index, self._invoker.dump(value))
+            except Exception as error:
+                self._end(index, error, error)
+
+    def _end(self, index: int, outcome: Any, error: BaseException | None = None) -> None:
+        self.outcomes[index] = outcome
+        end_span(self._unfinished.pop(index), error)
+
+    def _end_all(self, outcome: BaseException, error: BaseException) -> None:
+        for index in list(self._unfinished):
+            self._end(index, outcome, error)
+
+    def __enter__(self) -> Self:
+        self._token = activate_span(next(iter(self._unfinished.values()), None))
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        deactivate_span(self._token)
+        if error is not None:
+            self._end_all(self._invoker.translate(error), error)
+        return isinstance(error, Exception)
+
+
+def _batch_handler(invoker: Invoker) -> Handler:
+    def handle(requests: list[Any]) -> Any:
+        with _Batch(invoker, requests) as batch:
+            results = batch.start()
+            if inspect.iscoroutine(results):
+                return _finish_batch(batch, results)
+            batch.complete(results)
+        return batch.outcomes
+
+    return handle
+
+
+async def _finish_batch(batch: _Batch, results: Awaitable[Any]) -> list[Any]:
+    with batch:
+        batch.complete(await results)
+    return batch.outcomes
+
+
+def _async_batch_handler(invoker: Invoker) -> Handler:
+    async def handle(requests: list[Any]) -> list[Any]:
+        with _Batch(invoker, requests) as batch:
+            batch.complete(await _resolve(batch.start()))
+        return batch.outcomes
+
+    return handle
+
+
+# -- streams --------------------------------------------------------------------------------------
+
+
+def _stream_handler(invoker: Invoker) -> Handler:
+    def stream(request: Any) -> Iterator[Any]:
+        with _Call(invoker, request) as call:
+            iterable = call.start()
+            check_yields_items(iterable)
+            if hasattr(iterable, "__aiter__") and not hasattr(iterable, "__iter__"):
+                raise _wrong_kind_error(invoker.name, "an async iterator", "async def")
+            items = iter(iterable)
+            try:
+                yield from map(call.dump, items)
+            finally:
+                if hasattr(items, "close"):
+                    items.close()
+            end_span(call.span)
+
+    return stream
+
+
+def _async_stream_handler(invoker: Invoker) -> Handler:
+    async def stream(request: Any) -> AsyncIterator[Any]:  # noqa: ASYNC900 - executors close it
+        with _Call(invoker, request) as call:
+            iterable = call.start()
+            if inspect.iscoroutine(iterable):
+                iterable = await iterable
+            if hasattr(iterable, "__iter__") and not hasattr(iterable, "__aiter__"):
+                raise _wrong_kind_error(invoker.name, "a plain iterable", "def")
+            items: Any = aiter(iterable)
+            try:
+                next_item = anext(items)
+                while True:
+                    term = call.dump(await next_item)
+                    try:
+                        yield term  # noqa: ASYNC119 - see above
+                    except trio.Cancelled as cancelled:  # noqa: ASYNC103 - it is passed on
+                        # The generator may have yielded inside the scope that was cancelled.
+                        if not hasattr(items, "athrow"):
+                            raise
+                        next_item = items.athrow(cancelled)
+                    else:
+                        next_item = anext(items)
+            except StopAsyncIteration:
+                pass
+            finally:
+                if hasattr(items, "aclose"):
+                    await items.aclose()  # noqa: ASYNC102 - it is cancelled like any user code
+            end_span(call.span)
+
+    return stream
+
+
+def _wrong_kind_error(name: str, returned: str, keyword: str) -> TypeError:
+    return TypeError(
+        f"the implementation of {name}() returned {returned}: write it as a generator, "
+        f"with `{keyword}` and `yield`"
+    )
