@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, closing, nullcontext
 from functools import partial
 from inspect import isasyncgenfunction, isfunction
 from typing import Any, NamedTuple, TypeAlias
@@ -44,6 +45,12 @@ class Executors:
         self._tasks = SharedTasks(nursery)
         self._processes = ProcessPool(nursery.start_soon)
         self._snapshot = partial(_snapshot, limits)
+
+    def thread_for(self, name: str, slots: int) -> AbstractContextManager[DedicatedThread | None]:
+        """Open the thread of a job function. With several slots, it has none of its own."""
+        if slots > 1:
+            return nullcontext()
+        return closing(DedicatedThread(self.threads, name, "job functions"))
 
     def create(
         self,

@@ -30,7 +30,7 @@ from .limit import CapacityLimit
 from .running import track_thread
 from .shared_tasks import SharedTasks
 from .task_executor import copy_async_items
-from .thread_pool import NOT_RUN, VERY_SLOW, DedicatedThread, ThreadCall, ThreadPool, Unfinished
+from .thread_pool import NOT_RUN, VERY_SLOW, DedicatedThread, SerialThread, ThreadCall, ThreadPool, Unfinished
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -60,6 +60,7 @@ class ThreadExecutor(Executor):
     ) -> None:
         super().__init__(name, tasks, encode)
         self.slowness = 0
+        self.last_thread: SerialThread | None = None
         self.in_loop = runs_in_loop(function)
         self.pool = pool
         self._function = function
@@ -86,12 +87,17 @@ class ThreadExecutor(Executor):
     def submit_serial(
         self, calls: Sequence[CallSpec], on_done: Callable[[int, Any], object]
     ) -> Submission:
+        if not calls or self.in_loop:
+            return super().submit_serial(calls, on_done)
+
+        if self._dedicated is not None and (thread := self._dedicated.acquire()) is not None:
+            return _ThreadSubmission(self, calls, on_done, partial(self._dedicated.submit, thread))
+
         # A series stays in the shared thread even after one slow call. Otherwise, each of its calls
         # would pay for a thread switch.
         is_quick_series = len(calls) > 1 and self.slowness <= VERY_SLOW
-        can_share = is_quick_series or self.pool.prefers_shared_thread(self)
-        if calls and can_share and not self.in_loop:
-            return _ThreadSubmission(self, calls, on_done)
+        if is_quick_series or self.pool.prefers_shared_thread(self):
+            return _ThreadSubmission(self, calls, on_done, self.pool.put)
         return super().submit_serial(calls, on_done)
 
     async def complete(self, call: ThreadCall) -> Any:
@@ -269,7 +275,7 @@ def _copy_items(iterable: Iterable[Any], buffer: ItemBuffer) -> None:
 
 
 class _ThreadSubmission(Submission):
-    """Submitted calls that go to the shared thread together.
+    """Submitted calls that go to one thread together, by means of ``put``.
 
     If one of them needs the event loop, or the thread skips it, a shared task continues from there.
     """
@@ -281,6 +287,7 @@ class _ThreadSubmission(Submission):
         executor: ThreadExecutor,
         calls: Sequence[CallSpec],
         on_done: Callable[[int, Any], object],
+        put: Callable[[ThreadCall], None],
     ) -> None:
         super().__init__(executor, calls, on_done)
         self._is_in_task = False
@@ -289,12 +296,13 @@ class _ThreadSubmission(Submission):
         ]
         for call, next_call in pairwise(self._thread_calls):
             call.next = next_call
-        executor.pool.put(self._thread_calls[0])
+        put(self._thread_calls[0])
 
     def withdraw(self) -> int:
         # The thread may be ahead of the delivered results. It claims the calls from the front.
         while len(self._calls) > self._index + 1 and self._thread_calls[-1].claim():
             self._thread_calls.pop().notify = None
+            self._thread_calls[-1].next = None
             self._calls.pop()
         return len(self._calls)
 

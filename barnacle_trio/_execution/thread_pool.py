@@ -3,6 +3,7 @@
 Handing a call to a thread takes longer than most functions do. Quick functions therefore share one
 thread, which runs all queued calls in a row. A slow function gets a thread for each call. If a
 function turns out to be slow in the shared thread, the calls behind it move to a new shared thread.
+A function that takes one call at a time has a dedicated thread instead.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
@@ -31,7 +32,7 @@ logger = logging.getLogger("barnacle_trio.node")
 
 SOFT_THREAD_LIMIT = 40  # Slow calls that run concurrently in one node.
 HARD_THREAD_LIMIT = 400  # The limit when more threads are needed to break a possible deadlock.
-MAX_DEDICATED_THREADS = 200  # Handlers of one node that keep a thread for themselves.
+MAX_DEDICATED_THREADS = 200  # For the handlers of one node, and as many for its job functions.
 
 # All of these are in seconds.
 QUICK_CALL_TIME = 0.0002  # About the cost of a separate thread. Longer calls get one.
@@ -56,6 +57,7 @@ class BlockingFunction(Protocol):
 
     name: str
     slowness: int  # Zero for a quick function. It falls by one with each quick call.
+    last_thread: SerialThread | None  # Where its last call ran, unless that had its own thread.
 
     def call_blocking(self, args: Sequence[Any]) -> Any:
         """Call the function in the current thread. This never raises."""
@@ -214,6 +216,12 @@ class SerialThread:
         return self._ended_chains < self._queued_chains
 
     @property
+    def runs_last_call(self) -> bool:
+        """Whether a call is running, and no other is queued or chained behind it."""
+        call = self.current
+        return call is not None and call.next is None and self._queue.empty()
+
+    @property
     def is_idle(self) -> bool:
         """Whether the thread is waiting for a call, and all results have been delivered."""
         return self._is_hosted and not self.is_busy and not self._finished
@@ -260,6 +268,10 @@ class SerialThread:
             call.is_done = True
             call.send_notification()
 
+    @property
+    def _is_permanent(self) -> bool:
+        return self._idle_timeout is None and not self.is_stopping
+
     def _take_queued(self) -> list[ThreadCall]:
         calls = []
         with suppress(Empty):
@@ -272,7 +284,9 @@ class SerialThread:
     async def _host(self) -> None:
         rest_of_chain = None
         try:
-            while rest_of_chain is not None or not self._queue.empty():
+            # Trio reuses the thread that became idle last. So if a permanent thread is replaced
+            # immediately, the replacement is almost always the same thread.
+            while rest_of_chain is not None or not self._queue.empty() or self._is_permanent:
                 rest_of_chain = await self._run_thread(rest_of_chain)
         except RuntimeError:  # No thread can be started. Each caller will try that itself.
             for call in (rest_of_chain, *self._take_queued()):
@@ -347,6 +361,7 @@ class SerialThread:
         self.current = None
         now = perf_counter()
         record_duration(call.function, now - start)
+        call.function.last_thread = self
 
         is_unfinished = type(call.result) is Unfinished
         next_call = call.next
@@ -406,6 +421,15 @@ class _Handoff:
         self.back_off()
         return False
 
+    def submit(self, thread: SerialThread, call: ThreadCall) -> bool:
+        """Like `put`, but the call's owner is always notified, in a later pass of the loop."""
+        if call.next is not None or not thread.is_idle:
+            self.back_off()  # Calls that arrive together are cheaper to deliver together.
+        if self.put(thread, call):
+            thread.deliver_soon(call)
+            return True
+        return False
+
 
 def _release_handoff(call: ThreadCall) -> bool:
     """Wake the event loop if it is still blocked on this call."""
@@ -428,8 +452,8 @@ class ThreadPool:
     """Manages a node's threads: one that all quick functions share, and limits on the rest."""
 
     def __init__(self) -> None:
-        self._dedicated: set[DedicatedThread] = set()
-        self._has_logged_dedicated_limit = False
+        self._dedicated: dict[str, set[DedicatedThread]] = defaultdict(set)  # By kind.
+        self._exhausted_kinds: set[str] = set()
         self.limit = CapacityLimit(
             SOFT_THREAD_LIMIT, "threads for functions that are not async", self._count_rescuable
         )
@@ -443,17 +467,20 @@ class ThreadPool:
         """Return whether the next call of a function should go to the shared thread."""
         if not function.slowness:
             return True
+        # A function stays on its thread while it can, in case it keeps objects that belong there.
+        if function.last_thread is self._shared and self._shared.is_idle:
+            return True
         # A function that was late once may well be quick, so it does not wait behind slow ones.
         return function.slowness <= VERY_SLOW and not self.limit.has_free_slot
 
     @trio.lowlevel.enable_ki_protection  # An interrupted handoff would lose the call's result.
     def put(self, call: ThreadCall) -> None:
         """Queue a call for the shared thread. If the call is alone, wait briefly for its result."""
-        thread = self._shared
-        if call.next is not None or not thread.is_idle:
-            self._handoff.back_off()  # Calls that arrive together are cheaper to deliver together.
-        if self._handoff.put(thread, call):
-            thread.deliver_soon(call)
+        # The watch ends while a call is running only if that call is slow.
+        if not self._is_watched and (slow_call := self._shared.current) is not None:
+            self._replace_shared_thread(slow_call)
+
+        if self._handoff.submit(self._shared, call):
             return
 
         self._has_new_calls = True
@@ -471,6 +498,7 @@ class ThreadPool:
             start = perf_counter()
             results.append(function.call_blocking(args))
             record_duration(function, perf_counter() - start)
+            function.last_thread = None
 
         await self.limit.acquire(holder, function.name)
         has_ended = trio.Event()
@@ -484,24 +512,25 @@ class ThreadPool:
             self._release(holder)
         return results.pop()
 
-    def reserve_dedicated(self, thread: DedicatedThread, name: str) -> bool:
+    def reserve_dedicated(self, thread: DedicatedThread) -> bool:
         """Register a dedicated thread. Return False if the node already has the maximum."""
-        if len(self._dedicated) < MAX_DEDICATED_THREADS:
-            self._dedicated.add(thread)
+        if len(self._dedicated[thread.kind]) < MAX_DEDICATED_THREADS:
+            self._dedicated[thread.kind].add(thread)
             return True
 
-        if not self._has_logged_dedicated_limit:
-            self._has_logged_dedicated_limit = True
+        if thread.kind not in self._exhausted_kinds:
+            self._exhausted_kinds.add(thread.kind)
             logger.warning(
-                "the limit of %d dedicated threads for synchronous handlers was reached: %s and "
-                "later handlers may run each call in a different thread",
+                "the limit of %d dedicated threads for synchronous %s was reached: %s and later "
+                "ones may run each call in a different thread",
                 MAX_DEDICATED_THREADS,
-                name,
+                thread.kind,
+                thread.name,
             )
         return False
 
     def release_dedicated(self, thread: DedicatedThread) -> None:
-        self._dedicated.discard(thread)
+        self._dedicated[thread.kind].discard(thread)
 
     def _new_shared_thread(self) -> SerialThread:
         return SerialThread("quick functions", SHARED_THREAD_IDLE_TIMEOUT, self._release)
@@ -511,7 +540,7 @@ class ThreadPool:
         self.limit.release(holder)
 
     async def _watch(self) -> None:
-        """Watch the shared thread while it is busy, and replace it if a call runs too long."""
+        """Watch the shared thread while it is busy, and replace it if a call delays others."""
         while self._has_new_calls or self._shared.is_busy:
             self._has_new_calls = False
             await trio.sleep(MAX_QUEUE_DELAY)
@@ -519,14 +548,26 @@ class ThreadPool:
             thread = self._shared
             thread.deliver()
             call = thread.current
-            if call is not None and perf_counter() - thread.call_started_at > MAX_QUEUE_DELAY:
+            if call is None or perf_counter() - thread.call_started_at <= MAX_QUEUE_DELAY:
+                continue
+
+            call.function.slowness = VERY_SLOW + 1  # This holds until the call has ended.
+            # A call that delays no other keeps the thread until another one needs it; see `put`.
+            keeps_thread = thread.runs_last_call and thread.current is call
+            if keeps_thread:
+                self._is_watched = False
+            else:
                 self._replace_shared_thread(call)
+
+            thread.deliver()
+            call.send_notification()
+            if keeps_thread:
+                return
 
         self._is_watched = False
 
     def _replace_shared_thread(self, slow_call: ThreadCall) -> None:
         """Start a new shared thread for the queued calls. The slow call keeps the old one."""
-        slow_call.function.slowness = VERY_SLOW + 1  # This holds until the call has ended.
         old_thread = self._shared
         self._shared = self._new_shared_thread()
         self._slow_threads[old_thread] = old_thread.ident
@@ -537,9 +578,6 @@ class ThreadPool:
                 old_thread.skip(call)
             else:
                 self._shared.put(call)
-
-        old_thread.deliver()
-        slow_call.send_notification()
 
     def _count_rescuable(self, already_added: int) -> int:
         """Return how many threads to allow beyond the limit, to break a possible deadlock.
@@ -564,26 +602,43 @@ def _waits_for_event_loop(frame: FrameType) -> bool:
 
 
 class DedicatedThread:
-    """A thread reserved for one handler that handles messages serially. It starts on first use.
+    """A thread reserved for a function that takes one call at a time. It starts on first use.
 
-    Such a handler can keep objects that belong to one thread, such as an SQLite connection.
+    Such a function can keep objects that belong to one thread, such as an SQLite connection.
+    Each ``kind`` of function, named in the plural, has its own `MAX_DEDICATED_THREADS`.
     """
 
-    def __init__(self, pool: ThreadPool, name: str) -> None:
+    def __init__(self, pool: ThreadPool, name: str, kind: str = "handlers") -> None:
+        self.name = name
+        self.kind = kind
         self._pool = pool
-        self._name = name
         self._thread: SerialThread | None = None
         self._handoff = _Handoff()
+        self._is_watched = False
 
     def try_put(self, call: ThreadCall) -> bool:
-        """Start a call, unless the node has too many dedicated threads. Return whether it did."""
-        if self._thread is None:
-            if not self._pool.reserve_dedicated(self, self._name):
-                return False
-            self._thread = SerialThread(self._name)
+        """Start a call for which the caller waits. Return False if the thread is not available."""
+        thread = self.acquire()
+        if thread is not None:
+            call.is_done = self._handoff.put(thread, call)
+        return thread is not None
 
-        call.is_done = self._handoff.put(self._thread, call)
-        return True
+    def acquire(self) -> SerialThread | None:
+        """Return the thread, unless the node has too many of them or a call is using it.
+
+        A job that waits for nested calls keeps the thread, although it has given up its slot.
+        """
+        if self._thread is None and self._pool.reserve_dedicated(self):
+            self._thread = SerialThread(self.name)
+        return None if self._thread is None or self._thread.is_busy else self._thread
+
+    @trio.lowlevel.enable_ki_protection  # An interrupted handoff would lose the call's result.
+    def submit(self, thread: SerialThread, call: ThreadCall) -> None:
+        """Start a chain of calls in the thread that `acquire` has returned."""
+        self._handoff.submit(thread, call)
+        if call.next is not None and not self._is_watched:
+            self._is_watched = True
+            trio.lowlevel.spawn_system_task(self._watch, thread, context=Context())
 
     def close(self) -> None:
         """Let the thread exit."""
@@ -591,3 +646,11 @@ class DedicatedThread:
             self._pool.release_dedicated(self)
             self._thread.stop()
             self._thread = None
+
+    async def _watch(self, thread: SerialThread) -> None:
+        """Deliver the results that the thread holds back, until it begins its last call."""
+        while thread.is_busy and not thread.runs_last_call:
+            await trio.sleep(MAX_QUEUE_DELAY)
+            thread.deliver()
+        self._is_watched = False
+        thread.deliver()

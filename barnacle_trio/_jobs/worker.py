@@ -14,7 +14,7 @@ from barnacle_trio._errors import ConfigurationError, ProcessExit
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.thread_executor import ThreadExecutor
-from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT
+from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT, DedicatedThread
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import callable_problem
 from barnacle_trio._util.logs import CrashDeduplicator, RateLimitedLogger
@@ -93,18 +93,21 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
     """Run a worker until the node is closed. Restart the worker after an exit signal."""
     exit_log = RateLimitedLogger(logger)
 
-    while not processes.left:
-        worker = JobWorker(options, processes, executors, nursery)
-        try:
-            await worker.run(groups, task_status)
-        except NodeLeft:
-            return
-        except ProcessExit as exit_signal:
-            reason = shorten(exit_signal.reason, 200)
-            exit_log.warning("[%s] received an exit signal (%s); restarting", options.name, reason)
+    with executors.thread_for(options.name, options.slots) as thread:
+        while not processes.left:
+            worker = JobWorker(options, processes, executors, nursery, thread)
+            try:
+                await worker.run(groups, task_status)
+            except NodeLeft:
+                return
+            except ProcessExit as exit_signal:
+                reason = shorten(exit_signal.reason, 200)
+                exit_log.warning(
+                    "[%s] received an exit signal (%s); restarting", options.name, reason
+                )
 
-        task_status = trio.TASK_STATUS_IGNORED
-        await trio.sleep(RESTART_DELAY)
+            task_status = trio.TASK_STATUS_IGNORED
+            await trio.sleep(RESTART_DELAY)
 
 
 class RequestOwner(Protocol):
@@ -132,6 +135,7 @@ class JobWorker:
         processes: Processes,
         executors: Executors,
         nursery: trio.Nursery,
+        thread: DedicatedThread | None,
     ) -> None:
         self._options = options
         self._processes = processes
@@ -140,7 +144,7 @@ class JobWorker:
 
         encode_result = encode_batch if options.batch > 1 else protocol.encode_payload
         self._executor = executors.create(
-            options.function, encode=partial(encode_result, limits=self._limits)
+            options.function, encode=partial(encode_result, limits=self._limits), thread=thread
         )
         self._running_calls = executors.running
         self._context = copy_context()

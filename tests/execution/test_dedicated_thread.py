@@ -1,4 +1,4 @@
-"""A handler that is not async, and takes one message at a time, stays on one thread."""
+"""A function that is not async, and takes one call at a time, stays on one thread."""
 
 import sqlite3
 import threading
@@ -7,8 +7,9 @@ from functools import partial
 
 import pytest
 import trio
+import trio.testing
 
-from barnacle_trio import ProcessDown
+from barnacle_trio import ProcessDown, remote
 from barnacle_trio._execution import thread_pool
 from tests.support.gen_server_players import serving
 from tests.support.memory_pairs import B
@@ -54,6 +55,70 @@ async def test_sqlite_connection_survives(a, b, nursery):
             assert await a.call(("server", B), 0) == 1
             await a.send(("server", B), "close")
             await until(lambda: store.database is None)
+
+
+async def test_function_with_one_slot_keeps_its_thread(a, b, nursery):
+    for_jobs, for_calls = Store(), Store()
+
+    @remote
+    def query(seconds: float) -> int:
+        return for_calls.call(seconds, None)
+
+    await a.connect(B)
+    await nursery.start(b.serve, query)
+    await nursery.start(b.serve_jobs, "query", lambda seconds: for_jobs.call(seconds, None))
+    delays = [0, 0, 0, 0.015] * 3
+
+    with b.expose({("m", "sleep"): time.sleep}):
+        for seconds in delays:
+            nursery.start_soon(a.rpc, B, "m", "sleep", 0.003)
+            assert await a.run_job("query", seconds) == await a.run(query, seconds) == 0
+
+    async with a.run_many(query, [0] * 50 + delays) as done:
+        assert {job.result async for job in done} == {0}
+
+
+async def test_job_keeps_its_thread_after_a_cancellation(single_node, nursery):
+    threads = []
+
+    def work(should_wait):
+        threads.append(threading.current_thread())
+        if should_wait:
+            trio.from_thread.run(trio.sleep_forever)
+
+    await nursery.start(single_node.serve_jobs, "work", work)
+    async with trio.open_nursery() as calls:
+        calls.start_soon(single_node.run_job, "work", True)
+        await until(lambda: threads)
+        calls.cancel_scope.cancel()
+    await until(lambda: not single_node.status().processes.jobs["work"].running)
+
+    # Trio would give an idle thread to this function.
+    may_end = threading.Event()
+    nursery.start_soon(trio.to_thread.run_sync, may_end.wait, 60)
+    await trio.testing.wait_all_tasks_blocked()
+    await single_node.run_job("work", False)
+    may_end.set()
+    assert threads[0] is threads[1]
+
+
+async def test_exposed_function_keeps_its_thread_while_alone(a, b, monkeypatch):
+    monkeypatch.setattr(thread_pool, "SHARED_THREAD_IDLE_TIMEOUT", 60)
+    with b.expose({("m", "query"): Store().call}):
+        for seconds in (0, 0.001, 0, 0.015, 0, 0) * 2:
+            assert await a.rpc(B, "m", "query", seconds, None) == 0
+
+
+async def test_jobs_and_handlers_have_separate_limits(single_node, nursery, monkeypatch, caplog):
+    monkeypatch.setattr(thread_pool, "MAX_DEDICATED_THREADS", 1)
+    for name in ("first", "second"):
+        await nursery.start(single_node.serve_jobs, name, abs)
+        assert await single_node.run_job(name, -1) == 1
+
+    async with serving(single_node, abs) as pid:
+        assert await single_node.call(pid, -1) == 1
+    [warning] = caplog.messages
+    assert "job functions was reached: second" in warning
 
 
 async def test_quick_call_does_not_suspend(single_node, monkeypatch):

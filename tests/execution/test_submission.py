@@ -16,6 +16,7 @@ from barnacle_trio.etf import Limits
 from tests.support.process import until
 
 index_var = ContextVar("index")
+in_threads = pytest.mark.parametrize("place", ["thread", "dedicated"])
 
 
 class Script:
@@ -28,9 +29,15 @@ class Script:
         functions = {
             "task": self.in_task,
             "thread": self.in_thread,
+            "dedicated": self.in_thread,
             "awaitable": lambda argument: self.in_task(argument),
         }
-        self.executor = executors.create(functions[place], encode=lambda result: [result])
+        self.thread = thread_pool.DedicatedThread(executors.threads, "script")
+        self.executor = executors.create(
+            functions[place],
+            encode=lambda result: [result],
+            thread=self.thread if place == "dedicated" else None,
+        )
 
     async def in_task(self, argument):
         self.started.append(index_var.get())
@@ -61,7 +68,7 @@ class Script:
         return self.results
 
 
-@pytest.fixture(params=["task", "thread", "awaitable"])
+@pytest.fixture(params=["task", "thread", "dedicated", "awaitable"])
 async def script(request, nursery):
     return Script(Executors(nursery, Limits()), request.param)
 
@@ -79,11 +86,12 @@ async def test_calls_run_in_order(script):
     assert (await script.wait_for(4))[2:] == [(2, ["WAIT"]), (3, ["B"])]
 
 
-async def test_result_does_not_wait_for_slow_call_after_pause(nursery, monkeypatch):
+@in_threads
+async def test_result_does_not_wait_for_slow_call_after_pause(nursery, monkeypatch, place):
     """The thread is paused between two calls, as on a busy machine."""
     monkeypatch.setattr(thread_pool, "record_duration", lambda *_: time.sleep(0.1))
     monkeypatch.setattr(thread_pool, "DELIVERY_INTERVAL", math.inf)
-    script = Script(Executors(nursery, Limits()), "thread")
+    script = Script(Executors(nursery, Limits()), place)
     script.submit("a", "wait")
     try:
         assert await script.wait_for(1) == [(0, ["A"])]
@@ -117,6 +125,36 @@ async def test_withdraw_drops_later_calls(script):
     await trio.sleep(0.02)
     assert script.results == [(0, ["A"]), (1, ["WAIT"])]
     assert script.started == [0, 1]
+
+
+@in_threads
+async def test_withdraw_keeps_calls_that_the_thread_has_begun(nursery, monkeypatch, place):
+    """Their submitter would run them a second time."""
+    # A thread cannot start while the loop is blocked, so it must be there already.
+    monkeypatch.setattr(thread_pool, "SHARED_THREAD_IDLE_TIMEOUT", 60)
+    monkeypatch.setattr(thread_pool, "QUICK_CALL_TIME", 60)
+    script = Script(Executors(nursery, Limits()), place)
+    script.submit("warm up")
+    await script.wait_for(1)
+    script.results.clear()
+    script.started.clear()
+
+    submission = script.submit("a", "b", "wait", "c")
+    block_until(lambda: len(script.started) == 3)  # The loop has not seen any result yet.
+    try:
+        assert submission.withdraw() == 3
+    finally:
+        script.proceed.set()
+
+    assert await script.wait_for(3) == [(0, ["A"]), (1, ["B"]), (2, ["WAIT"])]
+    assert script.started == [0, 1, 2]
+
+
+def block_until(condition):
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
 
 
 async def test_closed_node_cancels_calls():
