@@ -15,6 +15,7 @@ import trio
 
 from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio._util.loop_fallback import (
+    add_thread_advice,
     call_in_loop,
     is_no_loop_error,
     move_to_loop,
@@ -30,7 +31,15 @@ from .limit import CapacityLimit
 from .running import track_thread
 from .shared_tasks import SharedTasks
 from .task_executor import copy_async_items
-from .thread_pool import NOT_RUN, VERY_SLOW, DedicatedThread, SerialThread, ThreadCall, ThreadPool, Unfinished
+from .thread_pool import (
+    NOT_RUN,
+    VERY_SLOW,
+    DedicatedThread,
+    SerialThread,
+    ThreadCall,
+    ThreadPool,
+    Unfinished,
+)
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -123,6 +132,7 @@ class ThreadExecutor(Executor):
             return result if self.encode is None else self.encode(result)
         except BaseException as error:  # noqa: ASYNC103 - raised again in the event loop
             if isinstance(error, Exception) and not self._is_no_loop_error(error):
+                add_thread_advice(error)
                 return Failure.capture(error)  # noqa: ASYNC104 - only an Exception
             return Unfinished(error=error)  # noqa: ASYNC104 - see above
 

@@ -11,12 +11,15 @@ from collections.abc import (
     Coroutine,
     Hashable,
     Iterable,
+    Iterator,
 )
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
+    ExitStack,
     asynccontextmanager,
     closing,
+    contextmanager,
 )
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
@@ -52,6 +55,7 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox, Process
 from barnacle_trio.distribution._processes.signals import AnyDest, Dest, GlobalName
 from barnacle_trio.distribution._protocol.control import GEN_CAST
 from barnacle_trio.etf import Atom, Pid
+from .current import ServingNode
 from .liveness import ping_peer, poll_for_process
 from .runtime import Runtime
 
@@ -73,6 +77,7 @@ class Node:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
+        self._serving = ServingNode(self)
 
     @property
     def _overview_(self) -> Overview:
@@ -286,7 +291,8 @@ class Node:
             name of a function that this node already serves. Nothing is served then.
           trio.ClosedResourceError: this node was closed.
         """
-        await self._runtime.function_server.serve(functions, task_status=task_status)
+        with self._serving.as_current():
+            await self._runtime.function_server.serve(functions, task_status=task_status)
 
     @overload
     async def run(
@@ -623,7 +629,14 @@ class Node:
                 f"{{('module', 'name'): function}}):`, got {safe_repr(functions)}. To serve a "
                 "decorated function, use @remote and node.serve()"
             )
-        return self._runtime.exposed.expose(functions)
+        return self._expose(functions)
+
+    @contextmanager
+    def _expose(self, functions: Functions) -> Iterator[None]:
+        with ExitStack() as stack:
+            with self._serving.as_current():  # For the functions only, and not for the block.
+                stack.enter_context(self._runtime.exposed.expose(functions))
+            yield
 
     async def group_members(self, scope: str, group: Any) -> list[Pid]:
         """Return the members of a ``pg`` group, on this node and all peers, including hidden ones.
@@ -771,7 +784,8 @@ class Node:
             reply_errors=reply_errors,
             executors=self._runtime.executors,
         )
-        await server.serve(task_status)
+        with self._serving.as_current():
+            await server.serve(task_status)
 
     # -- jobs --------------------------------------------------------------------------------------
 
@@ -822,14 +836,15 @@ class Node:
         runtime = self._runtime
         runtime.check_open()
 
-        await serve_worker(
-            options,
-            processes=runtime.processes,
-            groups=runtime.groups,
-            executors=runtime.executors,
-            nursery=runtime.nursery,
-            task_status=task_status,
-        )
+        with self._serving.as_current():
+            await serve_worker(
+                options,
+                processes=runtime.processes,
+                groups=runtime.groups,
+                executors=runtime.executors,
+                nursery=runtime.nursery,
+                task_status=task_status,
+            )
 
     async def run_job(
         self,
@@ -1120,7 +1135,8 @@ class Node:
             on_start=singleton.register,
         )
         self._runtime.check_open()
-        await singleton.run(server, self._runtime.cluster.singletons, at_least)
+        with self._serving.as_current():
+            await singleton.run(server, self._runtime.cluster.singletons, at_least)
 
 
 def runtime_of(node: Node) -> Runtime:

@@ -29,6 +29,10 @@ _NO_LOOP_MESSAGES = (
 )
 _NO_ASYNCIO_LOOP_MESSAGE = "no running event loop"
 
+# How Python, Trio and AnyIO report that a plain function called an async one in a way that fails.
+_AWAIT_MISTAKES = ("'coroutine'", "unrecognized yield message", "inside an AnyIO worker thread")
+_THREAD_ADVICE = "a plain function calls remote functions through blocking.current_client()"
+
 # The functions that were moved to the event loop, by id: a callable object may not be hashable.
 _moved: WeakValueDictionary[int, object] = WeakValueDictionary()
 
@@ -82,15 +86,26 @@ def move_to_loop(function: object, error: BaseException) -> None:
 
 def needs_async_def(function: object, error: BaseException) -> RuntimeError:
     """Return the error for a function that used the event loop from its thread."""
-    alternative = (
-        "and wrap it in aio.in_asyncio" if _is_from_asyncio(error) else "or use trio.from_thread"
-    )
+    alternative = "or use trio.from_thread; to call remote functions, use blocking.current_client()"
+    if _is_from_asyncio(error):
+        alternative = "and wrap it in aio.in_asyncio"
     advice = RuntimeError(
         f"{function_name(function)} runs in a thread because it is not async, but it used the "
         f"event loop ({error}): define it with `async def`, {alternative}"
     )
     advice.__cause__ = error
     return advice
+
+
+def add_thread_advice(error: BaseException) -> None:
+    """Extend an error's message, if it suggests that a plain function used a node wrongly.
+
+    A note would not do, because remote callers get only the type and the message.
+    """
+    match error.args:
+        case [str(message)] if isinstance(error, (TypeError, AttributeError, RuntimeError)):
+            if _THREAD_ADVICE not in message and any(text in message for text in _AWAIT_MISTAKES):
+                error.args = (f"{message} ({_THREAD_ADVICE})",)
 
 
 async def call_in_loop(function: Callable[..., Any], *args: Any) -> Any:

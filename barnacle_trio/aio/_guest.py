@@ -87,7 +87,8 @@ class GuestRun:
         is_same_thread = get_ident() == self._thread_id
         if not is_same_thread or (is_async and asyncio.get_running_loop() is not self.loop):
             raise RuntimeError(
-                "this object belongs to another asyncio loop, so the call was not made. From a "
+                "this object belongs to another asyncio loop, so the call was not made. In a "
+                "plain function that the node serves, use blocking.current_client(). From another "
                 "thread, use asyncio.run_coroutine_threadsafe(..., loop).result() with that loop"
             )
 

@@ -10,8 +10,9 @@
 
 from barnacle_trio._util import exports as _exports
 from ._client import Client
+from ._current import current_client
 from ._reachability import ClusterUnreachable
 
-__all__ = ["Client", "ClusterUnreachable"]
+__all__ = ["Client", "ClusterUnreachable", "current_client"]
 
 _exports.set_public_module(__name__, __all__)

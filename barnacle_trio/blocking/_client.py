@@ -20,7 +20,7 @@ from barnacle_trio._remote.function import RemoteFunction, definition_of, option
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
 from ._loop import LoopPerProcess
-from ._operation import CallerIterator, Operation, iterate_blocking, run_blocking
+from ._operation import CallerIterator, Loop, Operation, iterate_blocking, run_blocking
 from ._session import ClientSettings, Session
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ class Client:
             with session.reachability.required(_needs_discovery(function)):
                 return await session.node.run(function, *args, **kwargs)
 
-        return run_blocking(self._loops.get(), run)
+        return run_blocking(self._loop(), run)
 
     @overload
     def run_many(
@@ -147,7 +147,7 @@ class Client:
         result. So it may block, or be bound to that thread. Leaving the block cancels the
         unfinished calls. Iterating can raise `ClusterUnreachable`.
         """
-        operation = Operation(self._loops.get())
+        operation = Operation(self._loop())
         source = CallerIterator(operation, arguments)
 
         # With more read-ahead, each request for an argument would wait behind many results.
@@ -185,7 +185,7 @@ class Client:
             )
 
         with iterate_blocking(
-            Operation(self._loops.get()),
+            Operation(self._loop()),
             lambda node: node.stream(function, *args, **kwargs),
             read_ahead=STREAM_READ_AHEAD,
             needs_discovery=_needs_discovery(function),
@@ -207,7 +207,7 @@ class Client:
             await session.reachability.wait_for_first_round()
             return await session.node.workers(function)
 
-        return run_blocking(self._loops.get(), find)
+        return run_blocking(self._loop(), find)
 
     def rpc(
         self,
@@ -264,6 +264,9 @@ class Client:
     def __repr__(self) -> str:
         return f"<Client, {'closed' if self._loops.is_closed else 'open'}>"
 
+    def _loop(self) -> Loop:
+        return self._loops.get()
+
     def _run_with_timeout(
         self,
         function: Callable[[Session], Awaitable[T]],
@@ -277,7 +280,7 @@ class Client:
                 return await function(session)
             raise TimeoutError(f"{describe_callee()} did not answer within {timeout:g} s")
 
-        return run_blocking(self._loops.get(), run)
+        return run_blocking(self._loop(), run)
 
 
 def _needs_discovery(function: object) -> bool:

@@ -14,6 +14,7 @@ import trio
 
 from barnacle_trio._errors import NodeCrashed, copy_exception
 from barnacle_trio._jobs.slots import current_job
+from barnacle_trio._node.current import serving_node
 from barnacle_trio._util.task_context import held_locks, is_serving_peer
 from ._session import ClientSettings, Session, open_session
 
@@ -28,7 +29,7 @@ PAUSE_TIMEOUT = 5.0
 
 # These variables describe the work of another node in this process, such as the job that is calling
 # the client. Their values belong to that node's event loop.
-_NODE_VARIABLES = frozenset({current_job, held_locks, is_serving_peer})
+_NODE_VARIABLES = frozenset({current_job, held_locks, is_serving_peer, serving_node})
 
 _running_loops: set[LoopThread] = set()
 _fork = threading.local()
@@ -102,6 +103,9 @@ class LoopThread:
         if self._token is not None and not self.is_inherited:
             with suppress(trio.RunFinishedError):
                 self._token.run_sync_soon(function)
+
+    def wait_for_cleanup(self) -> None:
+        """Called after an iteration was cancelled. Here, its task can end in the background."""
 
     def end_error(self) -> Exception:
         """Return the exception for callers whose operation did not finish before the loop ended."""

@@ -6,18 +6,30 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterat
 from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value
 
 from barnacle_trio._node.node import Node
-from ._loop import WAKE_INTERVAL, LoopThread
+from ._loop import WAKE_INTERVAL
 from ._session import Session
 
 T = TypeVar("T")
 
 OpenItems: TypeAlias = Callable[[Node], AbstractAsyncContextManager[AsyncIterable[T]]]
+
+
+class Loop(Protocol):
+    """The event loop in which an operation runs. `LoopThread` describes the methods."""
+
+    @property
+    def has_ended(self) -> bool: ...
+    def end_error(self) -> Exception: ...
+    def check_caller(self) -> None: ...
+    def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None: ...
+    def call_soon(self, function: Callable[[], object]) -> None: ...
+    def wait_for_cleanup(self) -> None: ...
 
 
 class _Item(NamedTuple):
@@ -35,7 +47,7 @@ class _Request(NamedTuple):
 class Operation:
     """A task in a client's loop, and the queue through which it reports to the caller."""
 
-    def __init__(self, loop: LoopThread) -> None:
+    def __init__(self, loop: Loop) -> None:
         self.loop = loop
         self._scope = trio.CancelScope()
         self._messages: SimpleQueue[_Item | _Request | Outcome[Any]] = SimpleQueue()
@@ -79,7 +91,7 @@ class Operation:
                 self.post(Error(error))
 
 
-def run_blocking(loop: LoopThread, function: Callable[[Session], Awaitable[T]]) -> T:
+def run_blocking(loop: Loop, function: Callable[[Session], Awaitable[T]]) -> T:
     """Run a function in the loop and return its result. Ctrl-C cancels the function."""
     operation = Operation(loop)
     try:
@@ -123,6 +135,7 @@ def iterate_blocking(
         iterator.abort(
             "the `with` block of this iterator has ended: read the items inside the block"
         )
+        operation.loop.wait_for_cleanup()
 
 
 class _ItemIterator(Generic[T]):
