@@ -42,10 +42,10 @@ class Sessions:
         self.scheduler = scheduler
         self.limits = limits
         self.cancel = cancel
-        self.with_results: dict[Session, None] = {}
-        self._by_pid: dict[Pid, Session] = {}
+        self.with_results: dict[SubmitterSession, None] = {}
+        self._by_pid: dict[Pid, SubmitterSession] = {}
 
-    def __iter__(self) -> Iterator[Session]:
+    def __iter__(self) -> Iterator[SubmitterSession]:
         return iter(self._by_pid.values())
 
     def handle_command(self, sender: Pid, command: tuple[Any, ...]) -> None:
@@ -81,12 +81,12 @@ class Sessions:
             self.endpoint.send(pid, node, (protocol.CLOSED, SYSTEM_LIMIT))
             return
 
-        session = Session(self, pid, node, options)
+        session = SubmitterSession(self, pid, node, options)
         self._by_pid[pid] = session
         if not self.scheduler.accepts(session.reservation.lane):
             session.announce_closing()
 
-    def _close(self, session: Session) -> None:
+    def _close(self, session: SubmitterSession) -> None:
         del self._by_pid[session.pid]
         self.with_results.pop(session, None)
         self.endpoint.demonitor(session.monitor)
@@ -97,7 +97,7 @@ class Sessions:
         session.requests.clear()
 
 
-class Session:
+class SubmitterSession:
     """A worker's state for one submitter. It is the `RequestOwner` of the submitter's jobs."""
 
     def __init__(

@@ -32,7 +32,7 @@ from .endpoint import Endpoint
 from .plain_calls import PlainCalls
 from .protocol import BUSY, ERROR, LOST, OK, SCOPE
 from .scheduler import Grant, JobRequest, Scheduler, Turn
-from .sessions import Session, Sessions
+from .sessions import Sessions, SubmitterSession
 from .turns import RunningTurn, encode_batch
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -111,7 +111,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
 
 
 class RequestOwner(Protocol):
-    """Where the outcome of a job goes: to a `Session`, or to a process that made a plain call."""
+    """Where the outcome of a job goes: to a `SubmitterSession`, or to a process that made a plain call."""
 
     def finish(
         self, request: JobRequest, status: Atom, payload: protocol.Payload, failure: Failure | None
@@ -278,7 +278,7 @@ class JobWorker:
         return self._endpoint.is_congested(node)
 
     def send_grant(self, grant: Grant) -> None:
-        session: Session = grant.reservation.owner
+        session: SubmitterSession = grant.reservation.owner
         is_batched = self._options.batch > 1
         target_bytes = self._limits.max_bytes if is_batched else protocol.SHARED_MESSAGE_BYTES
         session.send_grant(grant, target_bytes)
