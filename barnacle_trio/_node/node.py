@@ -55,9 +55,9 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox, Process
 from barnacle_trio.distribution._processes.signals import AnyDest, Dest, GlobalName
 from barnacle_trio.distribution._protocol.control import GEN_CAST
 from barnacle_trio.etf import Atom, Pid
-from .current import ServingNode
 from .liveness import ping_peer, poll_for_process
 from .runtime import Runtime
+from .serving_node import ServingNode
 
 P = ParamSpec("P")
 Argument = TypeVar("Argument")

@@ -9,8 +9,8 @@ from contextvars import Context, copy_context
 
 import trio
 
-from barnacle_trio._node.current import ServingNode, require_serving_node, serving_node
 from barnacle_trio._node.node import runtime_of
+from barnacle_trio._node.serving_node import ServingNode, require_serving_node, serving_node
 from ._client import Client
 from ._loop import WAKE_INTERVAL
 from ._reachability import Reachability

@@ -14,7 +14,7 @@ import trio
 
 from barnacle_trio._errors import NodeCrashed, copy_exception
 from barnacle_trio._jobs.slots import current_job
-from barnacle_trio._node.current import serving_node
+from barnacle_trio._node.serving_node import serving_node
 from barnacle_trio._util.task_context import held_locks, is_serving_peer
 from ._session import ClientSettings, Session, open_session
 
