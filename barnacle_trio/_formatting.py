@@ -18,6 +18,16 @@ def shorten(value: object, limit: int = 80) -> str:
     return ascii(prefix) if prefix == text else f"{prefix!a}..."
 
 
+def one_line(value: object, limit: int = 200) -> str:
+    """Format an untrusted value as one line, truncated and without control characters."""
+    text = str(value) or type(value).__name__
+    if len(text) <= limit and text.isprintable():
+        return text
+
+    line = "".join(char if char.isprintable() else " " for char in text[: limit + 1])
+    return line if len(text) <= limit else f"{line[:limit]}..."
+
+
 def safe_repr(value: object, limit: int = 80) -> str:
     """Return the ``repr`` of a value, escaped and truncated. This never raises."""
     try:

@@ -1,1 +1,25 @@
-"""The loop that discovers nodes and keeps them connected."""
+"""The loop that discovers nodes and keeps them connected.
+
+Start with `barnacle.py`: it has the nursery and its tasks, the cancel scopes for pause and
+shutdown, and the call of the restart loop, `_supervisor.run_with_restarts`. Then read
+`Poller.run_round` in `poller.py`, which is one round from top to bottom.
+
+Decisions are made in a core without I/O, and carried out by the tasks around it:
+
+======================  ==============================  =====================
+question                decided in                      carried out in
+======================  ==============================  =====================
+when is the next round  `pacing.py`                     `poller.py`
+who is dialled, when    `plan.py`, `dial_queue.py`      `dials.py`
+who is disconnected     `pruning.py`                    `connections.py`
+======================  ==============================  =====================
+
+=====================  ======================================================================
+`api.py`               `open_barnacle` and the other entry points; `options.py` checks them
+`peers.py`             the plan's record of a peer: its listing, its connection and its dials
+`listeners.py`         the channels that carry events to users
+`reporter.py`          statistics, status and log lines; no decision depends on them
+`strategy_service.py`  the background task of a strategy, and the steps of a drain
+`remote_control.py`    the process through which other nodes control a barnacle
+=====================  ======================================================================
+"""

@@ -5,20 +5,26 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 import trio
 
 from barnacle_trio._errors import BarnacleCrashed, ConfigurationError
 from barnacle_trio._events import RefreshResult
-from barnacle_trio._names import NodeName
-from barnacle_trio._strategy import SERVE_MODE, ServedStrategy, ServeMode, Strategy
+from barnacle_trio._strategy import SERVE_MODE, AnyStrategy, ServedStrategy, ServeMode
 from barnacle_trio._supervisor import ChildSpec, Restart, RestartPolicy
 from barnacle_trio._transport import Transport, unwrap_transport
 from barnacle_trio._util.background import open_background
 from .barnacle import Barnacle
-from .engine import Engine
-from .options import DEFAULTS, ListenerOption, Options, check_strategy, check_transport
+from .options import (
+    DEFAULTS,
+    BarnacleConfig,
+    ListenerOption,
+    Options,
+    check_strategy,
+    check_transport,
+)
+from .poller import Poller
 from .pruning import Prune
 from .strategy_service import supervise_service
 
@@ -38,22 +44,13 @@ class BarnacleOptions(OnceOptions, total=False):
     registered_name: str | None
     poll_interval: float
     listener: ListenerOption
-    prune: Prune
+    prune: Prune | Literal["auto"]
     prune_after: float
     restart_policy: RestartPolicy
 
 
-class _EngineConfig(NamedTuple):
-    """The validated arguments from which an `Engine` is created."""
-
-    strategy: Strategy
-    transport: Transport
-    local: NodeName
-    options: Options
-
-
 def open_barnacle(
-    strategy: Strategy,
+    strategy: AnyStrategy,
     transport: Transport,
     *,
     name: str = DEFAULTS.name,
@@ -87,7 +84,8 @@ def open_barnacle(
       poll_interval: seconds from the start of one discovery round to the start of the next.
       listener: the send end of a buffered memory channel, or several of them. Each one is cloned,
         and only the clone is closed. Events that do not fit into the buffer are dropped and
-        counted.
+        counted. A shutdown never waits for a reader, so a channel that is full then ends without
+        `Missed` and `ShutDown`. `Barnacle.open_listener` always delivers both.
       prune: which nodes to disconnect when discovery does not list them. ``"discovered"`` means
         nodes that were once listed, ``"all"`` means every visible node, and ``"never"`` means none.
         ``"auto"`` means ``"discovered"``, or ``"never"`` for a node with ``member=True``, which
@@ -115,17 +113,17 @@ def open_barnacle(
 
 
 def _validate(
-    strategy: Strategy,
+    strategy: AnyStrategy,
     transport: Transport,
     *,
     prune: Prune | Literal["auto"] = "auto",
     **options: Any,
-) -> _EngineConfig:
+) -> BarnacleConfig:
     """Validate the user's arguments, or raise `ConfigurationError`."""
     check_strategy(strategy)
     local = check_transport(transport, options.get("registered_name"))
     validated = Options(prune=_resolve_prune(transport, prune), **options)
-    return _EngineConfig(strategy, transport, local, validated)
+    return BarnacleConfig(strategy, transport, local, validated)
 
 
 def _resolve_prune(transport: Transport, prune: Prune | Literal["auto"]) -> Prune:
@@ -141,9 +139,9 @@ def _resolve_prune(transport: Transport, prune: Prune | Literal["auto"]) -> Prun
 
 
 @asynccontextmanager
-async def _open(config: _EngineConfig) -> AsyncIterator[Barnacle]:
+async def _open(config: BarnacleConfig) -> AsyncIterator[Barnacle]:
     async with open_background("open_barnacle", BarnacleCrashed, unwrap=True) as nursery:
-        barnacle = Barnacle(Engine(*config))
+        barnacle = Barnacle(config)
         started = trio.Event()
         nursery.start_soon(barnacle.run, started.set)
         await started.wait()
@@ -151,7 +149,7 @@ async def _open(config: _EngineConfig) -> AsyncIterator[Barnacle]:
 
 
 async def serve_barnacle(
-    strategy: Strategy,
+    strategy: AnyStrategy,
     transport: Transport,
     *,
     name: str = DEFAULTS.name,
@@ -167,15 +165,15 @@ async def serve_barnacle(
       ConfigurationError: an option, the strategy or the transport is invalid.
       BarnacleCrashed: there were more crashes than ``restart_policy`` allows.
     """
-    barnacle = Barnacle(Engine(*_validate(strategy, transport, name=name, **options)))
+    barnacle = Barnacle(_validate(strategy, transport, name=name, **options))
     await barnacle.run(lambda: task_status.started(barnacle))
 
 
 async def run_once(
-    strategy: Strategy,
+    strategy: AnyStrategy,
     transport: Transport,
     *,
-    prune: Prune = "never",
+    prune: Prune | Literal["auto"] = "never",
     **options: Unpack[OnceOptions],
 ) -> RefreshResult:
     """Discover nodes once, dial them, and wait until the dials have finished.
@@ -193,24 +191,24 @@ async def run_once(
     config = _validate(
         strategy, transport, name="run_once", prune=prune, prune_after=0.0, **options
     )
-    engine = Engine(*config, once=True)
-    with engine.attached():
+    poller = Poller(config, once=True)
+    with poller.attached():
         async with open_background("run_once", BarnacleCrashed) as nursery:
             if isinstance(strategy, ServedStrategy):
                 ready = trio.Event()
                 token = SERVE_MODE.set(ServeMode.ONE_ROUND)
-                nursery.start_soon(supervise_service, strategy, engine, ready)
+                nursery.start_soon(supervise_service, strategy, config, lambda: None, ready)
                 SERVE_MODE.reset(token)
                 await ready.wait()
 
-            nursery.start_soon(engine.dial_tasks.run)
-            outcome = await engine.run_round(force=True)
-            await engine.dial_tasks.completion_event(outcome.dials).wait()
-            return engine.report(outcome)
+            nursery.start_soon(poller.dials.run)
+            outcome = await poller.run_round(force=True)
+            await outcome.dials_finished.wait()
+            return poller.result_of(outcome)
 
 
 def barnacle_child(
-    strategy: Strategy,
+    strategy: AnyStrategy,
     transport: Transport,
     *,
     name: str = DEFAULTS.name,
@@ -224,7 +222,7 @@ def barnacle_child(
       strategy: how nodes are discovered.
       transport: how nodes are connected.
       name: the name of the barnacle and of the child.
-      on_start: called with the `Barnacle` after each start.
+      on_start: called with the `Barnacle` after each start. A coroutine that it returns is awaited.
       restart: by default the barnacle is restarted after a crash, but not after
         `Barnacle.shutdown`.
       options: see `open_barnacle`.

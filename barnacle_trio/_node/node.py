@@ -84,6 +84,11 @@ class Node:
         """The hook by which barnacles find the peer tracker of their transport."""
         return self._runtime.overview
 
+    @property
+    def _closed_(self) -> trio.Event:
+        """The hook by which barnacles learn that their transport has drained or closed."""
+        return self._runtime.cluster.work.node_closed
+
     # -- identity, connections and status ----------------------------------------------------------
 
     @property

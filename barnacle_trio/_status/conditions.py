@@ -15,6 +15,7 @@ from types import MappingProxyType
 from typing import get_args
 
 from barnacle_trio._events import DownReason
+from barnacle_trio._formatting import one_line as one_line
 from barnacle_trio._names import NodeName
 from .flapping import describe_flapping
 from .model import BarnacleInfo, Condition, Headline, Level, PeerStatus, StatusFinding
@@ -98,16 +99,6 @@ def condition_of(
     return "away" if ever_connected else "absent"
 
 
-def one_line(value: object, limit: int = 200) -> str:
-    """Format an untrusted value as one line, truncated and without control characters."""
-    text = str(value) or type(value).__name__
-    if len(text) <= limit and text.isprintable():
-        return text
-
-    line = "".join(char if char.isprintable() else " " for char in text[: limit + 1])
-    return line if len(text) <= limit else f"{line[:limit]}..."
-
-
 def describe_peer_error(peer: str, error: object) -> str:
     """Format an error for a sentence that has already mentioned the peer's name."""
     # The limit is generous because the remedy is often at the end of the message.
@@ -187,11 +178,11 @@ def headline(
       peers: the peers that the status includes.
       barnacles: the barnacles that run on the node.
       now: the time of the status.
-      left: whether the node is leaving or has left. A node that has left has no barnacles.
+      left: whether the node is leaving or has left.
       left_out: the number of peers that ``peers`` omits, by condition.
       stuck_calls: descriptions of the calls that still run long after they were cancelled.
     """
-    if left and not barnacles:
+    if left and not any(barnacle.state == "draining" for barnacle in barnacles):
         return Headline("stopped", _STOPPED_HEADLINES["closed"])
 
     relevant = [

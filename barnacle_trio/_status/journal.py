@@ -11,12 +11,18 @@ from typing import Any, NamedTuple
 import trio
 
 from barnacle_trio._names import NodeName
+from barnacle_trio._util.logs import ALSO_AN_EVENT, LogLimiter
 from .model import JournalEntry, utc
 
 logger = logging.getLogger("barnacle_trio.barnacle")
 
 
 MAX_EVENTS = 1000
+
+# More than this many changes of one subject within `CHANGE_WINDOW` seconds are summarised.
+MAX_LOGGED_CHANGES = 6
+CHANGE_WINDOW = 300.0
+MAX_CHANGING_SUBJECTS = 10_000
 
 # The fields of an event that its log record carries as `barnacle.NAME`.
 _LOG_RECORD_FIELDS = ("event", "id", "peer", "reason", "error", "lasted_s")
@@ -37,9 +43,35 @@ class Journal:
         self.entries: deque[JournalEntry] = deque(maxlen=MAX_EVENTS)
         self._node = node
         self._last_id = 0
+        self._changes = LogLimiter(
+            CHANGE_WINDOW, burst=MAX_LOGGED_CHANGES, max_kinds=MAX_CHANGING_SUBJECTS
+        )
 
     def now(self) -> Timestamp:
         return Timestamp(trio.current_time(), self.wall())
+
+    def record_change(
+        self,
+        subject: str,
+        event: str,
+        level: int,
+        text: str,
+        *,
+        symptom: str | None = None,
+        **details: Any,
+    ) -> None:
+        """Record a change of ``subject``, such as a peer. Frequent changes are logged as a summary.
+
+        If the frequent changes are a problem, ``symptom`` names it, and the summary is a warning.
+        """
+        count = self._changes.record(subject, trio.current_time())
+        if count is None:
+            level = logging.DEBUG
+        elif count:
+            summary = f"{max(count, MAX_LOGGED_CHANGES)} changes within {CHANGE_WINDOW / 60:g} min"
+            text = f"{symptom or text}: {summary}; further changes are summarised"
+            level = level if symptom is None else logging.WARNING
+        self.record(event, level, text, extra=ALSO_AN_EVENT, **details)
 
     def record(
         self,

@@ -16,7 +16,6 @@ import trio
 from barnacle_trio._events import DownReason, PeerState
 from barnacle_trio._names import NodeName
 from barnacle_trio._transport import unwrap_transport
-from barnacle_trio._util.logs import ALSO_AN_EVENT, FlapSuppressor
 from .conditions import (
     CONDITION_ORDER,
     CONNECTED,
@@ -55,7 +54,7 @@ _CONNECTION_FIELDS = (
 
 
 class IntentSource(Protocol):
-    """A barnacle's engine, which reports to the overview which peers it wants."""
+    """Reports to the overview which peers a barnacle wants."""
 
     @property
     def name(self) -> str: ...
@@ -65,9 +64,6 @@ class IntentSource(Protocol):
 
         Return None if discovery has never listed the peer, or the peer has since been pruned.
         """
-
-    def needs(self, peer: NodeName) -> bool:
-        """Return whether this barnacle needs the peer, so other barnacles must not prune it."""
 
 
 class StatusSource(Protocol):
@@ -135,7 +131,8 @@ class Overview:
     """The peers of one node, combined from its transport and all its barnacles.
 
     The transport and the barnacles call the update methods when a peer changes. These methods never
-    block, and they are not called when a message is sent or received.
+    block, and they are not called when a message is sent or received. The overview only observes:
+    no decision to dial or to prune depends on it.
 
     Args:
       node: the name of the local node.
@@ -157,7 +154,6 @@ class Overview:
         self.others: dict[NodeName, PeerVisibility] = {}
         self.downs: Counter[DownReason] = Counter()  # number of lost connections by reason
         self._connection = connection
-        self._flap_suppressor = FlapSuppressor()
 
     # -- Updates -----------------------------------------------------------------------------------
 
@@ -329,7 +325,11 @@ class Overview:
     def _intents(self, peer: NodeName) -> list[tuple[str, PeerIntent]]:
         """Return a (barnacle name, `PeerIntent`) pair for each barnacle that manages the peer."""
         intents = ((source.name, source.intent(peer)) for source in self.sources)
-        return [(barnacle, intent) for barnacle, intent in intents if intent is not None]
+        return [
+            (barnacle, replace(intent, wanted=False) if self.is_leaving else intent)
+            for barnacle, intent in intents
+            if intent is not None
+        ]
 
     def _forget_departed(self, now: float) -> None:
         departed = [history for history in self.tracks.values() if history.condition in DEPARTED]
@@ -383,25 +383,23 @@ class Overview:
         if condition == "up" and outage is not None and history.downs:
             text += f" again, after {format_duration(outage)}"
 
-        is_only_slow = {previous, condition} == {"slow", "up"}
-        symptom = "is intermittently slow" if is_only_slow else "is flapping"
-        summary = self._flap_suppressor.record(history.name, now, symptom)
-        if summary:
-            level = logging.WARNING
-            text = f"{history.name} {summary}"
-        elif summary is not None:
-            level = logging.DEBUG
+        symptom = None
+        if {previous, condition} == {"slow", "up"}:
+            symptom = f"{history.name} is intermittently slow"
+        elif history.flapping(now) is not None:
+            symptom = f"{history.name} is flapping"
 
-        self.journal.record(
+        self.journal.record_change(
+            history.name,
             condition,
             level,
             text,
+            symptom=symptom,
             barnacle=named_intents[0][0] if named_intents else None,
             peer=history.name,
             reason=None if condition in CONNECTED else history.reason,
             error=history.error if condition in MISSING else None,
             lasted_s=None if previous is None else round(previous_duration, 3),
-            extra=ALSO_AN_EVENT,
         )
 
     def _set_condition(

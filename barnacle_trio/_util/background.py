@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 import trio
 
 from barnacle_trio._errors import leaf_exceptions
 from .interrupts import find_interrupt
+from .user_code import log_cleanup_error
 
 
 def require_trio() -> None:
@@ -42,7 +43,7 @@ async def open_background(
     """Open a nursery whose tasks are cancelled when the body of the ``async with`` block ends.
 
     An exception from the body is raised unchanged, even a group or `trio.Cancelled`. A
-    `KeyboardInterrupt` or `SystemExit` is never converted, and Ctrl-C is raised without a group.
+    `KeyboardInterrupt` or `SystemExit` is never converted; see `unwrap_exit`.
 
     Args:
       owner: what the tasks belong to, for messages.
@@ -73,7 +74,7 @@ async def open_background(
                 background.cancel_scope.cancel(f"leaving {owner}")
     except BaseExceptionGroup as group:
         if group.subgroup((KeyboardInterrupt, SystemExit)) is not None:
-            raise (find_interrupt(group) or group) from None
+            raise _exit_or_group(group, owner) from None
 
         _, failed = group.split(trio.Cancelled)
         if failed is not None:
@@ -91,6 +92,33 @@ async def open_background(
 
     if to_raise is not None:
         raise to_raise
+
+
+@contextmanager
+def unwrap_exit(owner: str) -> Iterator[None]:
+    """Raise Ctrl-C or a `SystemExit` without the exception groups around it.
+
+    Python ends the program quietly only for the bare exception. Errors in the groups are logged.
+    """
+    try:
+        yield
+    except BaseExceptionGroup as group:
+        unwrapped = _exit_or_group(group, owner)
+        if unwrapped is group:
+            raise
+        raise unwrapped from None
+
+
+def _exit_or_group(group: BaseExceptionGroup[BaseException], owner: str) -> BaseException:
+    exits = (error for error in leaf_exceptions(group) if isinstance(error, SystemExit))
+    unwrapped = find_interrupt(group) or next(exits, None)
+    if unwrapped is None:
+        return group
+
+    errors = group.subgroup(Exception)
+    if errors is not None:
+        log_cleanup_error(owner, errors)
+    return unwrapped
 
 
 async def _open_nursery_in_scope(outer: trio.Nursery, scope: trio.CancelScope) -> trio.Nursery:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import traceback
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
+from itertools import islice
 from typing import Final
 
 import trio
@@ -20,10 +21,56 @@ MAX_KINDS = 100  # distinct warnings or crashes that one component keeps track o
 MAX_REMEMBERED_ITEMS = 10_000  # skipped items that are remembered, so as not to log them again
 _MAX_LISTED_ITEMS = 5  # skipped items that one warning names
 
-# A peer is flapping if it changes state more than `FLAP_THRESHOLD` times in `FLAP_WINDOW` seconds.
-FLAP_THRESHOLD = 6
-FLAP_WINDOW = 300.0
-MAX_FLAPPING_PEERS = 10_000
+
+class LogLimiter:
+    """Decides which lines to log. The other classes in this module are front ends for it.
+
+    Lines of one kind pass freely while there are at most ``burst`` of them in ``interval`` seconds.
+    Above that rate, one line per interval passes, and stands for the lines suppressed before it.
+    While ``max_kinds`` kinds are active, all further kinds count as one.
+    """
+
+    def __init__(
+        self, interval: float = math.inf, *, burst: int = 0, max_kinds: int = MAX_KINDS
+    ) -> None:
+        self._interval = interval
+        self._burst = burst
+        self._max_kinds = max_kinds
+        # For each kind: the times of its latest lines, when a line above the rate last passed, and
+        # the number of lines suppressed since. The garbage collector skips plain tuples.
+        self._kinds = BoundedDict[Hashable, tuple[tuple[float, ...], float, int]](max_kinds + 1)
+
+    def record(self, kind: Hashable, now: float = 0.0) -> int | None:
+        """Record a line, and return None to suppress it.
+
+        Otherwise return how many lines above the rate it stands for, including itself. That is 0
+        for a line within the burst. ``now`` is not needed if the interval is infinite.
+        """
+        if kind not in self._kinds and not self._make_room(now):
+            kind = None
+
+        times, passed_at, suppressed = self._kinds.get(kind, ((), -math.inf, 0))
+        times = (*times, now)[-self._burst - 1 :]
+        if len(times) <= self._burst or now - times[0] >= self._interval:
+            self._kinds[kind] = (times, passed_at, 0)
+            return 0
+        if now - passed_at < self._interval:
+            self._kinds[kind] = (times, passed_at, suppressed + 1)
+            return None
+
+        self._kinds[kind] = (times, now, 0)
+        return suppressed + 1
+
+    def _make_room(self, now: float) -> bool:
+        """Return whether another kind fits, if necessary in place of one that is now inactive."""
+        if len(self._kinds) < self._max_kinds:
+            return True
+
+        oldest_kind, (times, _, _) = next(iter(self._kinds.items()))
+        is_inactive = now - times[-1] >= self._interval
+        if is_inactive:
+            del self._kinds[oldest_kind]
+        return is_inactive
 
 
 class RateLimitedLogger:
@@ -35,27 +82,19 @@ class RateLimitedLogger:
 
     def __init__(self, logger: logging.Logger, *, interval: float = 10.0) -> None:
         self._logger = logger
-        self._interval = interval
-        # For each kind: until when it is suppressed, and how many warnings were suppressed so far.
-        self._kinds: dict[object, tuple[float, int]] = {}
+        self._limiter = LogLimiter(interval)
 
     def warning(self, message: str, *args: object, error: BaseException | None = None) -> None:
         """Log a warning, unless it is suppressed. The caller must shorten data from peers."""
-        kind: object = (message, None if error is None else _crash_kind(error))
-        if kind not in self._kinds and len(self._kinds) >= MAX_KINDS:
-            kind = None  # All further kinds share one entry.
-
-        now = trio.current_time()
-        suppressed_until, suppressed_count = self._kinds.get(kind, (now, 0))
-        if now < suppressed_until:
-            self._kinds[kind] = (suppressed_until, suppressed_count + 1)
+        kind = (message, None if error is None else _crash_kind(error))
+        count = self._limiter.record(kind, trio.current_time())
+        if count is None:
             self._logger.debug(message, *args)
             return
 
-        self._kinds[kind] = (now + self._interval, 0)
-        if suppressed_count:
+        if count > 1:
             message += " (and %d more like it were not logged)"
-            args = (*args, suppressed_count)
+            args = (*args, count - 1)
         self._logger.warning(message, *args, exc_info=error)
 
 
@@ -69,11 +108,12 @@ class SkippedItemsLog:
         self._logger = logger
         self._message = message
         self._source = source
-        self._logged: frozenset[str] = frozenset()
+        self._limiter = LogLimiter(max_kinds=MAX_REMEMBERED_ITEMS)
 
     def report(self, items: Collection[str]) -> None:
         skipped = frozenset(items)
-        if skipped <= self._logged:
+        new = [item for item in islice(skipped, MAX_REMEMBERED_ITEMS) if self._limiter.record(item)]
+        if not new:
             return
 
         examples = ", ".join(sorted(skipped)[:_MAX_LISTED_ITEMS])
@@ -81,33 +121,22 @@ class SkippedItemsLog:
             examples += "..."
         self._logger.warning(self._message, self._source, len(skipped), examples)
 
-        if len(self._logged) < MAX_REMEMBERED_ITEMS:
-            self._logged |= skipped
-        else:
-            self._logged = skipped
-
 
 class CrashDeduplicator:
     """Remembers which crashes were logged, so that a crash loop does not flood the log.
 
-    Crashes are of the same kind if the same line raised the same type of exception. At most
-    `MAX_KINDS` kinds are logged.
+    Crashes are of the same kind if the same line raised the same type of exception.
     """
 
     def __init__(self) -> None:
-        self._seen: set[object] = set()
+        self._limiter = LogLimiter()
 
     def is_new(self, error: BaseException) -> bool:
         """Record a crash, and return whether its traceback should be logged."""
-        kind = _crash_kind(error)
-        if kind in self._seen or len(self._seen) >= MAX_KINDS:
-            return False
-
-        self._seen.add(kind)
-        return True
+        return self._limiter.record(_crash_kind(error)) is not None
 
 
-def _crash_kind(error: BaseException) -> object:
+def _crash_kind(error: BaseException) -> Hashable:
     """Return the type of an exception and the line that raised it.
 
     Every logged crash passes through here, so this also explains the errors of asyncio code that
@@ -118,37 +147,3 @@ def _crash_kind(error: BaseException) -> object:
     frames = traceback.walk_tb(error.__traceback__)
     locations = [(frame.f_code.co_filename, line) for frame, line in frames]
     return type(error), *locations[-1:]
-
-
-class FlapSuppressor:
-    """Replaces the log lines about a flapping peer with one summary per `FLAP_WINDOW`."""
-
-    def __init__(self) -> None:
-        # For each peer: the times of its latest changes, the number of changes suppressed since the
-        # last summary, and the time of that summary. The garbage collector skips plain tuples.
-        self._peers = BoundedDict[str, tuple[tuple[float, ...], int, float]](MAX_FLAPPING_PEERS)
-
-    def record(self, peer: str, now: float, behaviour: str = "comes and goes") -> str | None:
-        """Record a state change of a peer.
-
-        Returns:
-          None to log the change as usual, "" to log nothing, or a summary to log instead.
-        """
-        times, suppressed_count, summarised_at = self._peers.get(peer, ((), 0, -math.inf))
-        times = (*times[-FLAP_THRESHOLD:], now)
-        is_flapping = len(times) > FLAP_THRESHOLD and now - times[0] < FLAP_WINDOW
-
-        if not is_flapping:
-            summary = None
-            suppressed_count = 0
-        elif now - summarised_at < FLAP_WINDOW:
-            summary = ""
-            suppressed_count += 1
-        else:
-            count = max(suppressed_count + 1, FLAP_THRESHOLD)
-            summary = f"{behaviour}: {count} changes within 5 min; further changes are summarised"
-            suppressed_count = 0
-            summarised_at = now
-
-        self._peers[peer] = (times, suppressed_count, summarised_at)
-        return summary

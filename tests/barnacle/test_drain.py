@@ -5,7 +5,13 @@ import trio
 
 from barnacle_trio import ConfigurationError, Draining, NodeDown, PeerDown, ShutDown, open_barnacle
 from barnacle_trio._barnacle.strategy_service import DRAIN_MARGIN, LEAVE_TIMEOUT
-from barnacle_trio.testing import HANG, EventRecorder, FakeTransport, ScriptedStrategy
+from barnacle_trio.testing import (
+    HANG,
+    EventRecorder,
+    FakeTransport,
+    ScriptedStrategy,
+    open_memory_nodes,
+)
 from barnacle_trio.testing._memory import MemoryNetwork
 from tests.support.barnacles import A, B, Leaving, open_connected
 from tests.support.checkpoints import cancel_at_every_checkpoint
@@ -141,3 +147,23 @@ async def test_drain_affects_other_barnacles(autojump_clock):
         async with open_barnacle(ScriptedStrategy([p]), node) as late:
             await late.drain(1)
             assert late.status().state == "closed"
+
+
+async def test_node_drain_ends_waiting_callers(autojump_clock):
+    async def wait_in_vain():
+        with pytest.raises(trio.ClosedResourceError, match="has left"), trio.fail_after(60):
+            await barnacle.wait_for_nodes(2)
+
+    async with (
+        open_memory_nodes(A, B) as (node, _peer),
+        open_barnacle(ScriptedStrategy([B]), node) as barnacle,
+    ):
+        await barnacle.wait_for_nodes(1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_in_vain)
+            await node.drain(1)
+        await wait_in_vain()
+        assert node.status().headline.text == "This node has left the cluster"
+
+        await barnacle.drain()  # The block was not cancelled, and the strategy can still leave.
+        assert barnacle.status().state == "closed"

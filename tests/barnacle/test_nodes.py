@@ -155,7 +155,7 @@ async def test_barnacles_share_a_transport(autojump_clock):
         assert node.connected == {A, C}
         assert (one.nodes.value, two.nodes.value) == ({A}, {C})
         assert len(node.dials_of(B)) <= 2, "B is not dialled again"
-    assert one._engine.overview.sources == []
+    assert one._overview.sources == []
 
 
 async def test_failed_disconnect_is_retried(autojump_clock):

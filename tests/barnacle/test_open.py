@@ -74,8 +74,19 @@ async def generator(_local):
         (lambda: empty_strategy(A), "without calling it"),
         (lambda: local_epmd, "call it first"),
         (lambda: lambda: None, "call it first"),
+        (lambda: lambda: [A], "add the parameter"),
     ],
-    ids=["class", "list", "str", "None", "generator", "coroutine", "function", "no_argument"],
+    ids=[
+        "class",
+        "list",
+        "str",
+        "None",
+        "generator",
+        "coroutine",
+        "function",
+        "no_argument",
+        "fix",
+    ],
 )
 def test_invalid_strategy(make_strategy, advice):
     with pytest.raises(ConfigurationError, match=advice):

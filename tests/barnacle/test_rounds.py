@@ -66,7 +66,7 @@ async def test_absent_peer_dropped_after_partial(autojump_clock):
     strategy = ScriptedStrategy([A, B], DiscoveryError("half of it", partial=[A]), [A])
     async with open_world(A, strategy=strategy, poll_interval=1, prune_after=1) as world:
         await trio.sleep(60)
-        assert world.barnacle._engine.overview.conditions["absent"] == 0
+        assert world.barnacle._overview.conditions["absent"] == 0
 
 
 async def test_alone_warning_is_repeated(autojump_clock, caplog):

@@ -1,6 +1,7 @@
 """`supervise`, which restarts tasks independently of each other."""
 
 import logging
+import signal
 from functools import partial
 
 import pytest
@@ -191,3 +192,84 @@ async def test_barnacle_as_a_child(autojump_clock, nursery):
     assert len(barnacles) == 2
     assert (barnacles[1].name, barnacles[1].nodes.value) == ("mine", {A})
     await barnacles[1].shutdown()
+
+
+async def fail_in_cleanup(*, task_status):
+    task_status.started()
+    try:
+        await trio.sleep_forever()
+    finally:
+        raise OSError("could not flush")
+
+
+async def fail_in_nested_cleanup(*, task_status):
+    async with trio.open_nursery() as nursery:
+        await nursery.start(fail_in_cleanup)
+        task_status.started()
+        await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("restart", ["permanent", "transient", "temporary"])
+@pytest.mark.parametrize("run", [fail_in_cleanup, fail_in_nested_cleanup])
+async def test_cleanup_errors_are_raised(run, restart, autojump_clock, caplog):
+    children = [ChildSpec(name, run, restart=restart) for name in ("one", "two")]
+    with pytest.RaisesGroup(OSError, OSError, flatten_subgroups=True), trio.move_on_after(1):
+        await supervise(*children)
+    assert caplog.messages == [], "nothing claims a restart"
+
+
+async def test_cleanup_error_does_not_hide_giving_up(autojump_clock, caplog):
+    children = ChildSpec("flush", fail_in_cleanup), ChildSpec("bad", Child(error=ValueError()))
+    with pytest.raises(BarnacleCrashed, match="bad ended"):
+        await supervise(*children, restart_policy=NO_RESTARTS)
+    assert "could not flush" in caplog.text
+    assert "restarting immediately" not in caplog.text
+
+
+async def test_async_on_start(autojump_clock, nursery):
+    send, receive = trio.open_memory_channel(0)
+    child = ChildSpec("child", Child(error=ValueError(), crashes=1), on_start=send.send)
+    with trio.fail_after(10):
+        await nursery.start(supervise, child)  # This does not wait for the receiver.
+        assert [await receive.receive(), await receive.receive()] == [1, 2]
+
+
+async def test_async_on_start_error_is_a_crash(autojump_clock):
+    async def bug(_value):
+        await trio.lowlevel.checkpoint()
+        raise KeyError("bug")
+
+    with pytest.raises(BarnacleCrashed) as caught, trio.fail_after(10):
+        await supervise(ChildSpec("child", Child(lifetime=1000), on_start=bug))
+    assert isinstance(caught.value.__cause__, KeyError)
+
+
+async def test_child_that_is_never_ready_is_logged(autojump_clock, caplog):
+    async def forgetful(*, task_status):  # noqa: ASYNC128
+        await trio.sleep_forever()
+
+    assert await supervise_for(100, Child(lifetime=1000), forgetful)
+    [message] = caplog.messages
+    assert message.startswith("[child1] has not called task_status.started()")
+
+
+@pytest.mark.parametrize("as_barnacle", [False, True])
+def test_ctrl_c_is_not_wrapped(as_barnacle):
+    async def press_ctrl_c(*_local, task_status=trio.TASK_STATUS_IGNORED):
+        task_status.started()
+        await trio.lowlevel.checkpoint()
+        signal.raise_signal(signal.SIGINT)
+        await trio.sleep_forever()
+
+    child = ChildSpec("child", press_ctrl_c)
+    if as_barnacle:
+        child = barnacle_child(press_ctrl_c, FakeTransport())
+    with pytest.raises(KeyboardInterrupt):
+        trio.run(supervise, child)
+
+
+async def test_exit_is_not_wrapped(autojump_clock, caplog):
+    with pytest.raises(SystemExit) as caught:
+        await supervise_for(10, fail_in_cleanup, Child(error=SystemExit(3)))
+    assert caught.value.code == 3
+    assert "could not flush" in caplog.text

@@ -186,5 +186,5 @@ async def test_garbage_connections_do_not_leak(server):
         end, _peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert sum(count for _, count in server._warnings._kinds.values()) > 140
+    assert sum(count for *_, count in server._warnings._limiter._kinds.values()) > 140
     assert end - start < 40_000, end - start  # bytes

@@ -95,3 +95,11 @@ async def test_short_status_keeps_flapping_peer(autojump_clock):
     await reconnect(overview, ["lost"] * 3)
 
     assert B in overview.peers(trio.current_time(), limit=2)
+
+
+async def test_log_follows_the_rule_of_the_status(autojump_clock, caplog):
+    caplog.set_level("INFO")
+    await reconnect(Overview(A), ["left"] * 20)
+
+    assert "flapping" not in caplog.text
+    assert [record.levelname for record in caplog.records] == ["INFO"] * 7, "six, and a summary"

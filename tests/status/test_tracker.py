@@ -10,7 +10,17 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from barnacle_trio import CookieRejected, NodeName, PeerStatus, Status, epmd, open_barnacle
+from barnacle_trio import (
+    CookieRejected,
+    NodeName,
+    PeerStatus,
+    Status,
+    epmd,
+    gossip,
+    local_epmd,
+    merge,
+    open_barnacle,
+)
 from barnacle_trio._errors import WrongNode
 from barnacle_trio._status.conditions import MISSING, PeerIntent, condition_of
 from barnacle_trio._status.model import ReadOnlyDict, utc
@@ -23,7 +33,6 @@ from barnacle_trio._status.tracker import (
     Overview,
 )
 from barnacle_trio._util.containers import SlidingMax
-from barnacle_trio._util.logs import MAX_FLAPPING_PEERS, FlapSuppressor
 from barnacle_trio.distribution._connections import connection
 from barnacle_trio.testing import FakeTransport, MemoryNetwork, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import open_world
@@ -257,13 +266,6 @@ async def test_flapping_is_summarized_in_log(harness, autojump_clock, caplog):
     assert caplog.messages[9:] == ["b@h is up", "a@h is up"], "stable peers are logged again"
 
 
-def test_flap_suppressor_is_bounded():
-    flapping = FlapSuppressor()
-    for number in range(MAX_FLAPPING_PEERS + 50):
-        flapping.record(f"a{number}@h", number)
-    assert len(flapping._peers) == MAX_FLAPPING_PEERS
-
-
 async def test_relisted_peer_is_up(harness):
     """This happens if a pause cancels the round that omitted the peer."""
     harness.want("a@h", listed=False)
@@ -413,16 +415,18 @@ def alone_warnings(caplog):
 
 
 @pytest.mark.parametrize(
-    ("label", "expected"),
+    ("make_strategy", "expected"),
     [
-        ("nobody", "epmd:local@127.0.0.1"),
-        ("local_epmd()", "local-epmd"),
-        ("gossip()", "do not forward multicast"),
+        (lambda: epmd([A]), "epmd:local@127.0.0.1"),
+        (lambda: gossip(insecure=True), "do not forward multicast"),
+        (lambda: merge(epmd([A]), gossip(insecure=True)), "multicast"),
     ],
 )
-async def test_alone_warning_is_logged_once(label, expected, caplog, autojump_clock):
-    strategy = ScriptedStrategy([])
-    strategy.__qualname__ = label  # This becomes the strategy's label.
+async def test_alone_warning_is_logged_once(make_strategy, expected, caplog, autojump_clock):
+    real = make_strategy()
+    strategy = ScriptedStrategy([])  # It has the fields of the real one, but uses no network.
+    strategy.uses_multicast = real.uses_multicast
+    strategy.is_local_epmd = real.is_local_epmd
     async with open_world(strategy=strategy):
         await trio.sleep(4.9)
         assert not alone_warnings(caplog)

@@ -1,0 +1,302 @@
+"""Keeps the plan and the transport in step: follows connection changes, and prunes peers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from weakref import WeakValueDictionary
+
+import trio
+
+from barnacle_trio._errors import DisconnectError, DiscoveryError, WrongNode
+from barnacle_trio._events import NodeDown, NodeUp
+from barnacle_trio._formatting import shorten
+from barnacle_trio._names import NodeName
+from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
+from barnacle_trio._strategy import TRANSPORT, Discovery, partition_names
+from barnacle_trio._transport import (
+    PeerChange,
+    PeerDown,
+    PeerDownReason,
+    supports,
+    unwrap_transport,
+)
+from barnacle_trio._util.user_code import log_cleanup_errors
+from barnacle_trio._util.values import SettableValue
+from .dials import DialTasks
+from .options import BarnacleConfig
+from .pacing import Pacing
+from .plan import Plan
+from .pruning import Postponement
+
+logger = logging.getLogger("barnacle_trio.barnacle")
+
+# Seconds between two `list_nodes` calls on a transport that does not report connection changes.
+CONNECTION_POLL_INTERVAL = 1.0
+
+# The plans of the running barnacles, by the `id` of their transport, which may be unhashable.
+# Barnacles that share a transport must not prune each other's peers.
+_running_plans: WeakValueDictionary[int, set[Plan]] = WeakValueDictionary()
+
+
+class Connections:
+    """The connections of one barnacle. ``nodes`` holds those to peers that discovery has listed."""
+
+    def __init__(
+        self,
+        config: BarnacleConfig,
+        plan: Plan,
+        pacing: Pacing,
+        emit: Callable[..., None],
+        *,
+        once: bool,
+    ) -> None:
+        _strategy, self._transport, self._local, self._options = config
+        self._plan = plan
+        self._pacing = pacing
+        self._emit = emit
+        self._overview = overview_of(config.transport, config.local)
+        self._is_subscribed = supports(config.transport, "subscribe")
+        self._all_plans = _running_plans.setdefault(id(unwrap_transport(config.transport)), set())
+
+        self.nodes: SettableValue[frozenset[NodeName]] = SettableValue(frozenset())
+        sync = None if self._is_subscribed else self.sync
+        self.dials = DialTasks(config, plan, sync, self._on_rename, once=once)
+
+        # Maps a listed name to the name that the node really uses. DNS may change the letter case.
+        self._aliases: dict[NodeName, NodeName] = {}
+
+        self._sync_lock = trio.Lock()
+        self._last_started_sync = 0
+        self._last_successful_sync = 0
+        self._changed_during_sync: set[NodeName] | None = None
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """Subscribe to connection changes, and offer the transport to strategies, in the block."""
+        with ExitStack() as stack:
+            self._all_plans.add(self._plan)
+            stack.callback(self._all_plans.remove, self._plan)
+            stack.callback(TRANSPORT.reset, TRANSPORT.set(self._transport))
+            if supports(self._transport, "subscribe"):
+                stack.callback(self._transport.subscribe(self._on_peer_change))
+            yield
+
+    # -- Connection changes ------------------------------------------------------------------------
+
+    def _on_peer_change(self, change: PeerChange) -> None:
+        name = change.node
+        if self._changed_during_sync is not None:
+            self._changed_during_sync.add(name)
+
+        if isinstance(change, PeerDown):
+            self._handle_loss(name, change.reason)
+            return
+
+        if not self._plan.is_connected(name, creation=change.creation):
+            self._handle_loss(name, "replaced")
+        self._handle_connection(name, change.creation, hidden=change.hidden)
+
+    def _handle_connection(
+        self,
+        name: NodeName,
+        creation: int | None = None,
+        *,
+        hidden: bool | None = None,
+        may_trigger_round: bool = True,
+    ) -> None:
+        was_connected = self._plan.is_connected(name)
+        if self._plan.up(name, trio.current_time(), creation=creation or 0):
+            self._add_node(name)
+        elif may_trigger_round and not was_connected and name != self._local:
+            self._pacing.unlisted_peer_connected()
+
+        if name != self._local:
+            self._overview.up(name, creation=creation, hidden=hidden)
+        self.dials.record_connection(name)
+
+    def _add_node(self, name: NodeName) -> None:
+        self.nodes.value |= {name}
+        self._emit(NodeUp, node=name)
+
+    def _handle_loss(self, name: NodeName, reason: PeerDownReason) -> None:
+        loss = self._plan.down(name, reason, trio.current_time())
+        if loss is None:
+            return
+        self._overview.down(name, loss.reason)
+        if not loss.managed:
+            return
+
+        self.nodes.value -= {name}
+        self._emit(NodeDown, node=name, reason=loss.reason)
+
+        if loss.is_first and loss.reason in ("lost", "silent"):
+            self._pacing.start_fast_polling()
+        elif loss.reason == "left":
+            self.dials.record_departure()
+        self.dials.wake()
+
+    def _on_rename(self, name: NodeName, new_name: NodeName) -> None:
+        """Record that the node that was dialled as ``name`` calls itself ``new_name``."""
+        self._aliases = {
+            listed: new_name if actual == name else actual
+            for listed, actual in self._aliases.items()
+        }
+        self._aliases[name] = new_name
+        self._aliases.pop(new_name, None)
+
+        if self._plan.is_connected(new_name) and new_name not in self.nodes.value:
+            self._add_node(new_name)
+        self._overview.update_peer(name)
+
+    async def sync(self, *, may_trigger_round: bool = True) -> None:
+        """List the transport's connections and apply the differences to the plan.
+
+        The list is always fresh: ``list_nodes`` is called after this method is entered. Concurrent
+        callers may share one list. If ``may_trigger_round`` is true, a new connection to a peer
+        that discovery has not listed causes an early discovery round.
+
+        Raises:
+          DiscoveryError: the transport could not list its nodes.
+        """
+        last_sync_before_call = self._last_started_sync
+        async with self._sync_lock:
+            if self._last_successful_sync > last_sync_before_call:
+                return  # A listing that started after this call has just succeeded.
+
+            self._last_started_sync += 1
+            changed: set[NodeName] = set()
+            self._changed_during_sync = changed
+            try:
+                connected = await self._list_nodes(self._transport.list_nodes, "list_nodes")
+                differences = (connected ^ self._plan.connected()) - {self._local}
+                for count, name in enumerate(sorted(differences), start=1):
+                    if count % PEER_BATCH_SIZE == 0:
+                        await trio.lowlevel.checkpoint()
+
+                    if name in changed:
+                        continue  # The transport reported a change that is newer than the listing.
+                    if name in connected:
+                        self._handle_connection(name, may_trigger_round=may_trigger_round)
+                    else:
+                        self._handle_loss(name, "lost")
+                self._last_successful_sync = self._last_started_sync
+            finally:
+                self._changed_during_sync = None
+
+    async def poll(self) -> None:
+        """Call `sync` periodically, for a transport that does not report changes."""
+        while True:
+            await trio.sleep(min(CONNECTION_POLL_INTERVAL, self._options.poll_interval))
+            try:
+                await self.sync()
+            except DiscoveryError as error:
+                logger.debug(
+                    "[%s] %s", self._options.name, error
+                )  # The next round reports the error.
+
+    async def _list_nodes(
+        self, method: Callable[[], Awaitable[Iterable[str]]], method_name: str
+    ) -> frozenset[NodeName]:
+        """Call a transport method that lists nodes. Any failure becomes a `DiscoveryError`."""
+        timeout = self._options.dial_timeout
+        label = f"the transport's {method_name}"
+        try:
+            with trio.move_on_after(timeout) as scope, log_cleanup_errors(label):
+                names = await method()
+            if scope.cancelled_caught:
+                raise trio.TooSlowError(f"no response within {timeout:g} s")
+            if isinstance(names, (str, bytes)) or not isinstance(names, Iterable):
+                raise TypeError(f"expected an iterable of node names, got {type(names).__name__}")
+            valid, _invalid = partition_names(names)
+        except Exception as error:
+            raise DiscoveryError(f"{label} failed: {shorten(error, 200)}") from error
+        return valid
+
+    # -- Steps of a round --------------------------------------------------------------------------
+
+    def resolve_aliases(self, discovery: Discovery) -> Discovery:
+        """Replace the node names in a discovery result by the names that the nodes really use."""
+        if not self._aliases:
+            return discovery
+
+        # If a node no longer answers to its alias, go back to the name that the strategy lists.
+        errors = self._plan.errors(trio.current_time())
+        self._aliases = {
+            listed: actual
+            for listed, actual in self._aliases.items()
+            if not isinstance(errors.get(actual), WrongNode)
+        }
+        nodes = frozenset(self._aliases.get(name, name) for name in discovery.nodes)
+        return replace(discovery, nodes=nodes)
+
+    async def apply_discovery(self, discovery: Discovery) -> None:
+        """Apply a discovery result to the plan, adding peers in batches so other tasks can run."""
+        now = trio.current_time()
+        new_names = self._plan.unknown(discovery.nodes)
+        # The last batch is applied with the whole result.
+        for start in range(0, len(new_names) - PEER_BATCH_SIZE, PEER_BATCH_SIZE):
+            batch = frozenset(new_names[start : start + PEER_BATCH_SIZE])
+            self._apply_batch(Discovery(kind="partial", nodes=batch), now)
+            await trio.lowlevel.checkpoint()
+        self._apply_batch(discovery, now)
+
+    def _apply_batch(self, discovery: Discovery, now: float) -> None:
+        effects = self._plan.apply_discovery(discovery, now)
+        for name in sorted(effects.adopted):
+            self._add_node(name)
+            self._pacing.reset_unlisted_cooldown()
+        self.dials.mark_finished(effects.dropped)
+
+    async def prune(self) -> tuple[frozenset[NodeName], dict[str, Exception]]:
+        """Disconnect the peers that are due. Return those disconnected, and the others' errors."""
+        await trio.lowlevel.checkpoint()  # Do not take peers for pruning after a cancellation.
+        visible = None
+        if self._options.prune == "all" and supports(self._transport, "list_visible"):
+            visible = await self._list_nodes(self._transport.list_visible, "list_visible")
+
+        pruner = self._plan.pruner
+        names = pruner.take(trio.current_time(), visible=visible, is_needed=self._is_needed)
+        if not names:
+            return frozenset(), {}
+
+        errors: dict[NodeName, Exception] = {}
+        try:
+            async with trio.open_nursery() as nursery:
+                for name in names:
+                    nursery.start_soon(self._disconnect, name, errors)
+            if not self._is_subscribed:
+                await self.sync()
+        finally:
+            kept = [name for name in names if not pruner.finish(name, trio.current_time())]
+
+        no_effect = "disconnect() returned, but the node is still connected"
+        disconnected = frozenset(names).difference(kept)
+        return disconnected, {name: errors.get(name) or DisconnectError(no_effect) for name in kept}
+
+    async def _disconnect(self, name: NodeName, errors: dict[NodeName, Exception]) -> None:
+        await trio.lowlevel.checkpoint()  # Do not call the transport after a cancellation.
+        timeout = self._options.dial_timeout
+        try:
+            with trio.move_on_after(timeout) as scope, log_cleanup_errors(f"disconnecting {name}"):
+                await self._transport.disconnect(name)
+            if scope.cancelled_caught:
+                errors[name] = DisconnectError(f"disconnect() did not finish within {timeout:g} s")
+        except Exception as error:
+            logger.warning(
+                "[%s] cannot disconnect %s: %s", self._options.name, name, shorten(error, 200)
+            )
+            errors[name] = error
+
+    def postponement(self, discovery: Discovery) -> Postponement | None:
+        """Return why unlisted peers stay connected after a complete result, if any do."""
+        return self._plan.pruner.postponement(
+            trio.current_time(), empty_answer=not discovery.nodes, is_needed=self._is_needed
+        )
+
+    def _is_needed(self, peer: NodeName) -> bool:
+        """Return whether another barnacle on the same transport needs the peer."""
+        now = trio.current_time()
+        return any(plan.needs(peer, now) for plan in self._all_plans if plan is not self._plan)

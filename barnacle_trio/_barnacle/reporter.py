@@ -1,0 +1,257 @@
+"""Turns what a barnacle does into statistics, status and log lines. It decides nothing."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Collection
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from shlex import quote
+
+import trio
+
+from barnacle_trio._errors import DiscoveryError
+from barnacle_trio._formatting import one_line, shorten
+from barnacle_trio._names import NodeName
+from barnacle_trio._status.conditions import PeerIntent
+from barnacle_trio._status.journal import Timestamp
+from barnacle_trio._status.model import AnswerKind, DiscoveryStatus, PeerStatus, utc
+from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
+from barnacle_trio._strategy import Discovery, DiscoveryWarmingUp, strategy_label
+from barnacle_trio._supervisor import GIVE_UP
+from barnacle_trio._util.logs import CrashDeduplicator, SkippedItemsLog
+from .options import BarnacleConfig
+from .plan import Plan
+from .pruning import Postponement, PostponementCause
+
+logger = logging.getLogger("barnacle_trio.barnacle")
+
+INVALID_NAMES_MESSAGE = "[%s] ignoring %d of the strategy's names, which are not node names: %s"
+MULTICAST_HINT = (
+    "If nodes run on other hosts, their packets do not arrive here: many networks, "
+    "including those of most clouds, do not forward multicast. "
+)
+
+
+@dataclass(slots=True)
+class RoundStats:
+    """The statistics of a barnacle's rounds. Only the `Reporter` changes them."""
+
+    rounds: Counter[AnswerKind] = field(default_factory=Counter)
+    answer: AnswerKind | None = None  # of the last round
+    last_error: Exception | None = None
+    last_success: Timestamp | None = None  # the last complete or partial result
+    failing_since: Timestamp | None = None
+    refreshes: int = 0
+    last_refresh: float | None = None
+    restarts: int = 0
+    last_restart: Timestamp | None = None
+
+
+class Reporter:
+    """Observes one barnacle, and contributes its view of the peers to the node's `Overview`."""
+
+    def __init__(self, config: BarnacleConfig, plan: Plan) -> None:
+        self.name = config.options.name
+        self.stats = RoundStats()
+        self._config = config
+        self._plan = plan
+        self._overview = overview_of(config.transport, config.local)
+        self._journal = self._overview.journal
+        self._log = partial(self._journal.record, barnacle=self.name)
+
+        self._is_leaving = False
+        self._listed: frozenset[NodeName] = frozenset()  # as last reported to the overview
+        self._next_full_update = 0.0
+        self._postponement: Postponement | None = None  # as of the last complete result
+
+        self._invalid_names_log = SkippedItemsLog(logger, INVALID_NAMES_MESSAGE, self.name)
+        self._crashes = CrashDeduplicator()
+        self._logged_cause: PostponementCause | None = None
+        self._logged_problem: str | None = None
+        self._has_warned = False  # A discovery warning was logged, and no recovery since.
+
+    def attached(self) -> AbstractContextManager[None]:
+        return self._overview.attached(self)
+
+    # -- Input -------------------------------------------------------------------------------------
+
+    async def record_discovery(self, discovery: Discovery, *, all_peers: bool) -> None:
+        """Update the overview for the peers that have entered or left the discovery result.
+
+        All other peers are updated if ``all_peers`` is true, and otherwise at most twice per poll
+        interval. Updating them each time would be expensive: while a large cluster forms, there are
+        many rounds, and most of them change little.
+        """
+        self._invalid_names_log.report(discovery.rejected)
+        listed = discovery.nodes
+        if discovery.kind == "partial":  # A partial result says nothing about the other peers.
+            listed |= self._listed
+
+        await trio.lowlevel.checkpoint()
+        for count, name in enumerate((listed ^ self._listed) - {self._config.local}, start=1):
+            self._overview.update_peer(name, connected=self._plan.is_connected(name))
+            if count % PEER_BATCH_SIZE == 0:
+                await trio.lowlevel.checkpoint()
+        self._listed = listed  # Set after the loop: if it is cancelled, the next round redoes it.
+
+        now = trio.current_time()
+        if all_peers or now >= self._next_full_update:
+            self._next_full_update = now + self._config.options.poll_interval / 2
+            for _ in self._overview.update_all(steady=listed):
+                await trio.lowlevel.checkpoint()
+
+    def record_postponement(self, postponement: Postponement | None) -> None:
+        """Store the reason why pruning is postponed, and log a warning when the cause changes."""
+        self._postponement = postponement
+        if postponement is None:
+            self._logged_cause = None
+        elif postponement.warn and postponement.cause != self._logged_cause:
+            self._logged_cause = postponement.cause
+            event = "discovery_samples" if postponement.cause == "samples" else "pruning_postponed"
+            self._log(event, logging.WARNING, postponement.text)
+
+    def record_success(self, partial_error: DiscoveryError | None) -> None:
+        self._count_round("complete" if partial_error is None else "partial", partial_error)
+        self._log_discovery_change(partial_error)
+
+    def record_failure(self, error: DiscoveryError) -> None:
+        self._count_round("failed", error)
+        self._log_discovery_change(error)
+
+    def record_crash(self, error: Exception, delay: float) -> None:
+        self._count_round("failed", error)
+        self.stats.restarts += 1
+        self.stats.last_restart = self._journal.now()
+
+        if self._crashes.is_new(error):
+            action = "giving up after too many crashes" if delay == GIVE_UP else "retrying"
+            text = f"a round crashed (the same traceback is not logged again); {action}"
+            self._log("restarted", logging.ERROR, text, error=error, traceback=True)
+        else:
+            logger.debug("[%s] a round crashed again: %r", self.name, error)
+
+    def record_refresh(self) -> None:
+        self.stats.refreshes += 1
+        self.stats.last_refresh = trio.current_time()
+
+    def record_drain(self) -> None:
+        self._is_leaving = True
+
+    def _count_round(self, answer: AnswerKind, error: Exception | None) -> None:
+        stats = self.stats
+        stats.rounds[answer] += 1
+        stats.answer = answer
+        stats.last_error = error
+        if answer == "failed":
+            stats.failing_since = stats.failing_since or self._journal.now()
+        else:
+            stats.failing_since = None
+            stats.last_success = self._journal.now()
+
+    # -- Logs --------------------------------------------------------------------------------------
+
+    def _log_discovery_change(self, error: DiscoveryError | None) -> None:
+        """Log the outcome of discovery if it differs from the outcome that was logged last."""
+        if error is None:
+            event = "discovery_works"
+            problem = None
+        elif error.partial is None:
+            event = "discovery_failed"
+            problem = f"discovery failed: {shorten(error, 200)}"
+        else:
+            event = "discovery_partial"
+            problem = f"discovery is partial: {shorten(error, 200)}"
+
+        if problem == self._logged_problem:
+            return
+        self._logged_problem = problem
+
+        level = logging.INFO
+        if problem is None:
+            text = "discovery works again" if self._has_warned else "discovery is complete"
+            self._has_warned = False
+        else:
+            text = problem
+            if not isinstance(error, DiscoveryWarmingUp):
+                level = logging.WARNING
+                self._has_warned = True
+
+        symptom = f"{text}; discovery is unstable"
+        self._journal.record_change(
+            f"discovery of {self.name}",
+            event,
+            level,
+            text,
+            symptom=symptom,
+            barnacle=self.name,
+            error=error,
+        )
+
+    def warn_if_alone(self) -> bool:
+        """Log a warning if no other node is known. Return False if the check should be repeated.
+
+        Python prints warnings even if logging is not configured, so a user's first program does not
+        wait in silence. Failures of discovery and of dials already have their own warnings.
+        """
+        if self._overview.tracks or self._has_warned or self.stats.restarts:
+            return True
+
+        strategy, _transport, local, options = self._config
+        label = one_line(strategy_label(strategy))
+        if self.stats.answer is None:
+            text = f"{local} is alone so far: {label} has no result yet"
+            self._log("alone", logging.WARNING, text)
+            return False
+
+        hint = MULTICAST_HINT if getattr(strategy, "uses_multicast", False) else ""
+        other_name = "friend" if local.basename != "friend" else "another"
+        argument = "local-epmd" if getattr(strategy, "is_local_epmd", False) else f"epmd:{local}"
+        text = (
+            f"{local} is alone: {label} found no peers. Checking again every "
+            f"{options.poll_interval:g} s. {hint}To try it, start another node "
+            "with the same cookie in BARNACLE_COOKIE: "
+            f"barnacle run --name {quote(f'{other_name}@{local.host}')} {quote(argument)}"
+        )
+        self._log("alone", logging.WARNING, text)
+        return True
+
+    # -- Status ------------------------------------------------------------------------------------
+
+    def intent(self, peer: NodeName) -> PeerIntent | None:
+        """Return the plan's view of a peer, for the overview. A drain ends the wish for peers."""
+        intent = self._plan.intent(peer, trio.current_time())
+        return replace(intent, wanted=False) if intent and self._is_leaving else intent
+
+    def peers(self, of: Collection[NodeName] | None) -> dict[str, PeerStatus]:
+        now = trio.current_time()
+        return {
+            name: self._overview.add_details(
+                NodeName(name), status, prune_at=self._plan.prune_at(name), now=now
+            )
+            for name, status in self._plan.status(of).items()
+        }
+
+    def discovery_status(self, now: float, next_round: float | None) -> DiscoveryStatus:
+        stats = self.stats
+        success = stats.last_success
+        failing = stats.failing_since
+        if stats.last_error is None:
+            error = self._plan.pruner.sampling_warning(now)
+        else:
+            error = one_line(stats.last_error, 500)
+
+        return DiscoveryStatus(
+            strategy=one_line(strategy_label(self._config.strategy)),
+            answer=stats.answer,
+            named=None if success is None else self._plan.listed_count,
+            last_good=None if success is None else utc(success.wall),
+            last_good_s=None if success is None else now - success.clock,
+            error=error,
+            failing_since=None if failing is None else utc(failing.wall),
+            failing_s=None if failing is None else now - failing.clock,
+            next_in_s=None if next_round is None else max(0.0, next_round - now),
+            pruning_postponed=None if self._postponement is None else self._postponement.text,
+        )
