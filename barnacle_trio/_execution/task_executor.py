@@ -39,7 +39,9 @@ class TaskExecutor(Executor):
 
 
 async def _call_and_encode(function: Callable[..., Any], encode: Encoder, *args: Any) -> Any:
-    return encode(await function(*args))
+    result = await function(*args)
+    # The library's own functions may pass on the `Failure` of a function that they have run.
+    return result if type(result) is Failure else encode(result)
 
 
 async def copy_async_items(iterable: AsyncIterable[Any], buffer: ItemBuffer) -> None:

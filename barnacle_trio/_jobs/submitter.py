@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
@@ -59,6 +59,15 @@ def retry_policy(timeout: float, retries: int) -> RetryPolicy:
     return RetryPolicy(timeout, retries)
 
 
+class PlainWorkers(Protocol):
+    """The members of a ``pg`` group that stand in for workers on nodes that have no job worker."""
+
+    group: Any
+
+    async def call(self, pid: Pid, argument: Any, /) -> Any:
+        """Offer a job to a member. Return what a worker would reply to a gen_server call."""
+
+
 class _SingleJob:
     """Receives the result of one job on behalf of a `Node.run_job` call."""
 
@@ -93,6 +102,7 @@ class Submitter:
         nursery: trio.Nursery,
         node: str | None = None,
         on_no_worker: Callable[[], Exception | None] | None = None,
+        plain_workers: PlainWorkers | None = None,
     ) -> None:
         self._node = node
         self._on_no_worker = on_no_worker or self._log_no_worker
@@ -105,6 +115,10 @@ class Submitter:
         self._processes = processes
         self._scope = scope
         self._call = call
+        self._has_stand_ins = plain_workers is not None
+        if plain_workers is not None:
+            self._plain_group = plain_workers.group
+            self._call = plain_workers.call
         self._nursery = nursery
         self._limits = protocol.payload_limits(processes.signals.limits)
 
@@ -205,6 +219,11 @@ class Submitter:
             async for _change in self._scope.changes(group):
                 plain_worker_counts = self._count_members(self._plain_group)
                 queue_worker_counts = self._count_members(self._queue_group)
+                if self._has_stand_ins:
+                    nodes = {pid.node for pid in queue_worker_counts}
+                    plain_worker_counts = Counter(
+                        pid for pid in plain_worker_counts if pid.node not in nodes
+                    )
                 self._dispatcher.set_workers(plain_worker_counts, queue_worker_counts)
                 self._endpoint.wake()
         except trio.ClosedResourceError:

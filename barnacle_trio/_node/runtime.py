@@ -37,7 +37,7 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.node_services import NodeServices, Rex
 from barnacle_trio.distribution._processes.signals import Dest, GlobalName, Signals
 from barnacle_trio.distribution._protocol.control import Identifiers
-from barnacle_trio.etf import Atom, Pid
+from barnacle_trio.etf import Atom, Pid, Reference
 from barnacle_trio.etf._speed import COMPILED
 from .drain import Drain
 from .metrics import MetricsWriter, NodeMetrics
@@ -239,10 +239,16 @@ class Runtime:
         """Open a process that reads a stream. It needs no Trio task, so asyncio can use it too."""
         self.check_open()
         with self.messaging.open_inbox(None, max_length=MAX_MAILBOX) as inbox:
-            mailbox = Mailbox(self.processes, inbox, self.groups)
-            yield StreamReader(
-                mailbox, dest, self.settings.limits, send=self._send, send_nowait=self._send_nowait
-            )
+            yield self.create_stream_reader(Mailbox(self.processes, inbox, self.groups), dest)
+
+    def create_stream_reader(
+        self, mailbox: Mailbox, dest: Dest, ref: Reference | None = None
+    ) -> StreamReader:
+        """Return a `StreamReader` that uses an existing mailbox."""
+        limits = self.settings.limits
+        return StreamReader(
+            mailbox, dest, limits, send=self._send, send_nowait=self._send_nowait, ref=ref
+        )
 
     async def _send(self, dest: Dest, term: Any) -> None:
         self.check_open()

@@ -18,6 +18,8 @@ from barnacle_trio._names import NodeName
 from .directory import Directory
 from .function import CallOptions, Definition, RemoteFunction, definition_of, options_of
 from .host import Host
+from .legacy_streams import LegacyStreamServers
+from .protocol import STREAM_JOB_PREFIX
 from .tracing import end_span, record_worker, start_client_span
 
 
@@ -27,7 +29,7 @@ class CallRoute:
     def __init__(self, caller: Caller, node: NodeName | None) -> None:
         self._caller = caller
         self._node = node
-        self._submitters: dict[tuple[str, Level], Submitter] = {}
+        self._submitters: dict[tuple[str, bool, Level], Submitter] = {}
         self.users = 0
 
     def __enter__(self) -> CallRoute:
@@ -44,13 +46,23 @@ class CallRoute:
         host = self._caller.host
         host.check_open()
 
-        key = (definition.wire_name, submission_level())
+        key = (definition.wire_name, definition.signature.is_stream, submission_level())
         if key not in self._submitters:
-            report = partial(self._caller.directory.report_missing, definition, self._node)
-            self._submitters[key] = host.create_submitter(
-                *key, node=self._node, on_no_worker=report
-            )
+            self._submitters[key] = self._create_submitter(definition, key[-1])
         return self._submitters[key]
+
+    def _create_submitter(self, definition: Definition, level: Level) -> Submitter:
+        host = self._caller.host
+        name = definition.wire_name
+        plain_workers = None
+        if definition.signature.is_stream:
+            name = STREAM_JOB_PREFIX + definition.name
+            plain_workers = LegacyStreamServers(host, definition, self._node)
+
+        report = partial(self._caller.directory.report_missing, definition, self._node)
+        return host.create_submitter(
+            name, level, node=self._node, on_no_worker=report, plain_workers=plain_workers
+        )
 
     def close(self) -> None:
         for submitter in self._submitters.values():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import trio
@@ -15,9 +14,11 @@ from barnacle_trio._streams.reader import StreamLocator, StreamReader
 from barnacle_trio.distribution._connections.peers import PeerTable
 from barnacle_trio.distribution._processes.exposed import Exposed
 from barnacle_trio.distribution._processes.groups import Groups
+from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.messaging import Messaging
 from barnacle_trio.distribution._processes.router import Processes
 from barnacle_trio.distribution._processes.signals import Dest
+from barnacle_trio.etf import Reference
 
 
 class Host(Protocol):
@@ -36,4 +37,6 @@ class Host(Protocol):
     def check_open(self) -> None: ...
     async def connect_peer(self, name: str) -> None: ...
     def create_submitter(self, name: str, level: Level, **options: Any) -> Submitter: ...
-    def open_stream_reader(self, dest: Dest) -> AbstractContextManager[StreamReader]: ...
+    def create_stream_reader(
+        self, mailbox: Mailbox, dest: Dest, ref: Reference | None = None
+    ) -> StreamReader: ...

@@ -6,13 +6,15 @@ from typing import Any
 
 from barnacle_trio.etf import Atom
 
-NAME_PREFIX = "remote:"  # Of the jobs or streams of a function.
+NAME_PREFIX = "remote:"  # Of the jobs of a function, or the stream server of a generator.
+STREAM_JOB_PREFIX = "remote-stream:"  # Of the jobs that run a generator.
 ERPC_MODULE = "python"
 
 # The keys of a request.
 ARGS = Atom("args")
 KWARGS = Atom("kwargs")
 TRACE = Atom("trace")
+READER = Atom("reader")
 
 # The keys of a declared exception.
 CLASS = Atom("class")

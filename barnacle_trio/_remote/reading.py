@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from dataclasses import replace
 from math import inf
 from typing import Any, Self
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError, ConnectError, ProcessDown, RemoteError
-from barnacle_trio._jobs.dispatcher import NO_WORKER_WARNING_DELAY
-from barnacle_trio._streams.protocol import DRAINING, GROUP_SCOPE, MAX_STREAMS
-from barnacle_trio._streams.reader import StreamReader
+from barnacle_trio._errors import ConfigurationError, ProcessDown, RemoteError
+from barnacle_trio._streams.protocol import MAX_STREAMS
 from barnacle_trio._util.blocks import NeedsAsyncWith
 from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
-from barnacle_trio.etf import Pid
 from barnacle_trio.etf._encode import pre_encode
 from .caller import Caller
-from .directory import NOPROC, group_of
+from .directory import NotServedError
 from .function import CallOptions, Definition, definition_of, options_of
+from .stream_attempt import StreamAttempt
 from .tracing import end_span, record_worker, start_client_span
 
-# Seconds before servers are tried again, if all of them were gone or draining.
-RETRY_DELAY = 0.05
+RETRY_DELAY = 0.05  # Seconds between two attempts.
 
 
 def open_stream(
@@ -79,19 +76,21 @@ class RemoteStream:
         self._has_items = False
         self._is_closed = False
         self._is_abandoned = False  # Whether the block was left before the stream had ended.
-        self._reader: StreamReader | None = None
-        self._reader_stack = ExitStack()
+        self._attempt: StreamAttempt | None = None
+        self._receive_lock = trio.Lock()
 
     async def start(self) -> None:
-        """Find a server, and ask it to start the generator."""
+        """Queue the stream, and wait until some worker serves the function."""
         self._host.check_open()
         self._deadline = trio.current_time() + self._options.timeout
         self._span = start_client_span(self._definition.name, self._request)
         # The term may share memory with arguments that the caller changes before a retry.
-        self._request = pre_encode(self._request, self._host.processes.signals.limits)
+        limits = self._host.processes.signals.limits
+        self._request = {key: pre_encode(term, limits) for key, term in self._request.items()}
 
         with trio.move_on_at(self._deadline):
-            await self._open()
+            attempt = await self._submit()
+            await attempt.wait_for_worker()
             return
         raise self._timeout_error()
 
@@ -99,7 +98,7 @@ class RemoteStream:
         """Stop the remote generator, and end the span."""
         if not self._is_closed:
             self._is_closed = True
-            self._drop_reader()
+            self._drop_attempt()
             end_span(self._span, error)
 
     def leave(self) -> None:
@@ -110,7 +109,8 @@ class RemoteStream:
     @property
     def has_arrived_items(self) -> bool:
         """Whether the next item can be read without waiting for the server."""
-        return self._reader is not None and self._reader.has_items
+        attempt = self._attempt
+        return attempt is not None and attempt.reader is not None and attempt.reader.has_items
 
     def __aiter__(self) -> Self:
         return self
@@ -118,12 +118,7 @@ class RemoteStream:
     async def __anext__(self) -> Any:
         if self._is_closed:
             await trio.lowlevel.checkpoint()
-            if self._is_abandoned:  # A silent end would pass for a complete stream.
-                raise trio.ClosedResourceError(
-                    f"the stream of {self._definition.name}() is closed: "
-                    "read its items inside the `async with` block"
-                )
-            raise StopAsyncIteration
+            raise self._closed_error()
 
         try:
             if self._deadline == inf:
@@ -144,75 +139,68 @@ class RemoteStream:
         raise raised
 
     async def _receive(self) -> Any:
-        while True:
-            reader = self._reader or await self._open()
+        if self.has_arrived_items:
+            return await self._receive_with_retries()
+
+        # Of several tasks that read, only one may replace a failed attempt.
+        async with self._receive_lock:
+            return await self._receive_with_retries()
+
+    async def _receive_with_retries(self) -> Any:
+        while not self._is_closed:
+            attempt = self._attempt or await self._submit()
             try:
+                reader = attempt.reader or await attempt.wait_for_reader()
                 item = await reader.__anext__()
             except RemoteError as error:
-                if error.reason is SYSTEM_LIMIT and reader.failure is None:
+                has_details = attempt.reader is not None and attempt.reader.failure is not None
+                if error.reason is SYSTEM_LIMIT and not has_details:
                     error.message = (
                         f"{self._definition.name}() has too many open streams, of which a node "
                         f"accepts {MAX_STREAMS}: open fewer at a time, or add workers"
                     )
                 raise
+            except NotServedError:
+                raise
             except ProcessDown as error:
-                has_not_started = error.reason is DRAINING or error.reason is NOPROC
-                if self._has_items or not (has_not_started or self._retries_left):
+                is_refusal = attempt.is_refusal(error)
+                if self._has_items or not (is_refusal or self._retries_left):
                     raise
-                if not has_not_started:
+                if not is_refusal:
                     self._retries_left -= 1
-                self._drop_reader()
+                self._drop_attempt()
                 await trio.sleep(RETRY_DELAY)
             else:
                 self._has_items = True
                 self._request = None
                 return item
+        raise self._closed_error()
 
-    async def _open(self) -> StreamReader:
-        node = self._options.node
-        while True:
-            if node is not None and not self._caller.is_connected(node):
-                await self._host.connect_peer(node)
+    async def _submit(self) -> StreamAttempt:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self._host.check_open()
+        # The submitter must not repeat the job, because it cannot know whether items have arrived.
+        options = replace(self._options, retries=0)
+        attempt = StreamAttempt(self._caller, self._definition, options, self._request)
+        self._attempt = attempt
+        await attempt.submit(self._deadline)
+        return attempt
 
-            server = await self._find_server()
-            record_worker(self._span, server.node.name)
-            reader = self._reader_stack.enter_context(self._host.open_stream_reader(server))
-            try:
-                await reader.open(self._host.messaging.send, self._request)
-            except ConnectError:  # Nothing was sent, so another server may run the call.
-                self._drop_reader()
-                await trio.sleep(RETRY_DELAY)
-            except BaseException:
-                self._drop_reader()
-                raise
-            else:
-                self._reader = reader
-                return reader
+    def _drop_attempt(self) -> None:
+        if self._attempt is not None:
+            if self._attempt.reader is not None:
+                record_worker(self._span, self._attempt.reader.node)
+            self._attempt.close()
+            self._attempt = None
 
-    async def _find_server(self) -> Pid:
-        with trio.move_on_after(NO_WORKER_WARNING_DELAY):
-            return await self._wait_for_server()
-
-        error = self._caller.directory.report_missing(self._definition, self._options.node)
-        if error is not None:
-            raise error
-        return await self._wait_for_server()
-
-    async def _wait_for_server(self) -> Pid:
-        group = group_of(self._definition)
-        changes = self._host.groups.scope(GROUP_SCOPE).changes(group)
-        while True:
-            servers = self._caller.directory.servers(group, self._options.node)
-            if not servers:
-                await anext(changes)
-            elif (server := await self._host.stream_locator.choose(servers)) is not None:
-                return server
-            else:
-                await trio.sleep(RETRY_DELAY)
-
-    def _drop_reader(self) -> None:
-        self._reader = None
-        self._reader_stack.close()
+    def _closed_error(self) -> Exception:
+        if not self._is_abandoned:
+            return StopAsyncIteration()
+        # A silent end would pass for a complete stream.
+        return trio.ClosedResourceError(
+            f"the stream of {self._definition.name}() is closed: "
+            "read its items inside the `async with` block"
+        )
 
     def _timeout_error(self) -> Exception:
         return self._caller.directory.timeout_error(self._definition, self._options)

@@ -1,9 +1,10 @@
-"""Implements `Node.serve`: a job worker or a stream server for each function."""
+"""Implements `Node.serve`: a job worker for each function, and a server for its streams."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import trio
@@ -11,7 +12,7 @@ import trio
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._jobs.protocol import payload_limits
 from barnacle_trio._jobs.worker import WorkerOptions, serve_worker
-from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS, StreamServer
+from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS
 from barnacle_trio._util.background import open_background
 from barnacle_trio.distribution._processes.gen_server import GenServer
 from barnacle_trio.etf import Pid
@@ -19,7 +20,8 @@ from .caller import Caller
 from .function import CallOptions, RemoteFunction
 from .handler import Adapter, Served, prepare
 from .host import Host
-from .protocol import ERPC_MODULE
+from .protocol import ERPC_MODULE, STREAM_JOB_PREFIX
+from .stream_server import QueuedStreamServer
 from .workers import announce_drain
 
 
@@ -94,27 +96,29 @@ class FunctionServer:
             return job.result
 
         with host.exposed.expose({(ERPC_MODULE, definition.name): call_by_erpc}):
-            await serve_worker(
-                WorkerOptions(
-                    definition.wire_name, served.handler, served.max_concurrent, served.batch
-                ),
-                processes=host.processes,
-                groups=host.groups,
-                executors=host.executors,
-                nursery=host.nursery,
-                task_status=task_status,
+            options = WorkerOptions(
+                definition.wire_name, served.handler, served.max_concurrent, served.batch
             )
+            await self._serve_jobs(options, task_status=task_status)
 
     async def _serve_streams(  # noqa: ASYNC128 - task_status is forwarded
         self, served: Served, task_status: trio.TaskStatus[Pid]
     ) -> None:
         host = self._host
-        name = served.definition.wire_name
+        definition = served.definition
+        slots = served.max_concurrent
+        name = definition.wire_name
         executor = host.executors.create(served.handler)
+        submit = partial(self._caller.submit, definition, CallOptions(node=host.name))
 
         async with open_background("serve") as nursery:
-            server = StreamServer(
-                name, executor, nursery, host.messaging, host.processes, served.max_concurrent
+            server = QueuedStreamServer(name, executor, nursery, host, slots=slots, submit=submit)
+            options = WorkerOptions(
+                STREAM_JOB_PREFIX + definition.name,
+                server.run_job,
+                slots,
+                batch=1,
+                takes_plain_calls=False,
             )
             process = GenServer(
                 host.messaging,
@@ -130,4 +134,25 @@ class FunctionServer:
                 work.counted(server.count_idle_streams),
                 work.counted(server.count_expected_readers),
             ):
-                await process.serve(task_status)
+                await nursery.start(_serve_then_cancel, process, nursery.cancel_scope)
+                await self._serve_jobs(options, task_status=task_status)
+
+    async def _serve_jobs(  # noqa: ASYNC128 - task_status is forwarded
+        self, options: WorkerOptions, *, task_status: trio.TaskStatus[Pid]
+    ) -> None:
+        host = self._host
+        await serve_worker(
+            options,
+            processes=host.processes,
+            groups=host.groups,
+            executors=host.executors,
+            nursery=host.nursery,
+            task_status=task_status,
+        )
+
+
+async def _serve_then_cancel(  # noqa: ASYNC128 - task_status is forwarded
+    process: GenServer, scope: trio.CancelScope, *, task_status: trio.TaskStatus[Pid]
+) -> None:
+    await process.serve(task_status)
+    scope.cancel("the stream server has stopped")

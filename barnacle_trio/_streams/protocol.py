@@ -23,6 +23,7 @@ OPEN = Atom("open")
 NEXT = Atom("next")
 COUNT = Atom("count")
 DONE = Atom("done")
+STARTED = Atom("started")
 FAILURE = Atom("failure")
 
 ERROR = Atom("error")

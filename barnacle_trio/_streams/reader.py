@@ -23,7 +23,7 @@ from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.signals import Dest
 from barnacle_trio.distribution._protocol.control import GEN_CALL
-from barnacle_trio.etf import Atom, Limits, Pid
+from barnacle_trio.etf import Atom, Limits, Pid, Reference
 from .protocol import (
     CANCELLED,
     COUNT,
@@ -47,7 +47,10 @@ _INTERRUPTIONS = (DRAINING, CANCELLED)  # Errors of the server, not of the gener
 
 
 class StreamReader:
-    """An async iterator over the items of a stream. `Node.stream` creates it."""
+    """An async iterator over the items of a stream. `Node.stream` creates it.
+
+    Pass ``ref`` if the stream is open already, and the mailbox monitors its server.
+    """
 
     def __init__(
         self,
@@ -57,6 +60,7 @@ class StreamReader:
         *,
         send: Callable[[Dest, Any], Awaitable[None]],
         send_nowait: Callable[[Dest, Any], None],
+        ref: Reference | None = None,
     ) -> None:
         self.mailbox = mailbox
         # The function's exception with its traceback, if the server has sent that.
@@ -66,17 +70,17 @@ class StreamReader:
         self._limits = limits
         self._send = send
         self._send_nowait = send_nowait
-        self._ref = mailbox.monitor(dest)
+        self._ref = mailbox.monitor(dest) if ref is None else ref
         self._next_request = self._gen_server_call((NEXT, self._ref))
         self._items: deque[Any] = deque()
-        self._has_requested = False  # Whether a call to the server is pending.
+        self._has_requested = ref is not None  # Whether a call to the server is pending.
         self._is_finished = False
         self._time_slice_deadline = 0.0
         self._receive_lock = trio.Lock()
 
     async def open(self, send: Callable[..., Awaitable[None]], argument: Any) -> None:
         """Ask the server to start the stream. Closing the reader's mailbox stops the stream."""
-        options = (MAX_BUFFER_BYTES, self._limits.max_bytes, self._limits.max_elements)
+        options = flow_options(self._limits)
         await send(self._dest, self._gen_server_call((OPEN, self._ref, argument, *options)))
         self._has_requested = True
 
@@ -93,6 +97,12 @@ class StreamReader:
             return await self.take(self._send, self.mailbox.receive)
         async with self._receive_lock:
             return await self.take(self._send, self.mailbox.receive)
+
+    @property
+    def node(self) -> str:
+        """The name of the server's node."""
+        node = self._dest[1] if isinstance(self._dest, tuple) else self._dest.node
+        return node.name if isinstance(node, Atom) else node
 
     @property
     def has_items(self) -> bool:
@@ -158,7 +168,7 @@ class StreamReader:
             case (_ref, (Atom("error"), reason)) if reason in _INTERRUPTIONS and not self.failure:
                 return ProcessDown(reason, server)
             case (_ref, (Atom(kind), reason)):
-                return remote_error(kind, reason, node=_node_of(self._dest), failure=self.failure)
+                return remote_error(kind, reason, node=self.node, failure=self.failure)
             case Down(reason=reason):
                 return ProcessDown(reason, server)
         return RemoteError("error", (Atom("bad_return_value"), message))
@@ -168,9 +178,9 @@ class StreamReader:
         return GEN_CALL, (self.mailbox.pid, self._ref), request
 
 
-def _node_of(dest: Dest) -> str:
-    node = dest[1] if isinstance(dest, tuple) else dest.node
-    return node.name if isinstance(node, Atom) else node
+def flow_options(limits: Limits) -> tuple[int, int, int]:
+    """Return the window and the limits with which a reader opens a stream."""
+    return MAX_BUFFER_BYTES, limits.max_bytes, limits.max_elements
 
 
 class StreamLocator:
@@ -187,10 +197,14 @@ class StreamLocator:
     async def find(self, name: str) -> Pid:
         """Wait for a server of the stream ``name``. Return the one with the fewest open streams."""
         servers = await self._wait_for_servers(name)
-        return await self.choose(servers) or random.choice(servers)
+        loads = await self.poll(servers)
+        return min(loads or servers, key=lambda server: (loads.get(server, 0), random.random()))
 
-    async def choose(self, servers: list[Pid]) -> Pid | None:
-        """Return the server with the fewest open streams, or None if all are gone or draining."""
+    async def poll(self, servers: list[Pid]) -> dict[Pid, int]:
+        """Return the number of open streams of each server, except those that are gone or draining.
+
+        Servers that do not reply in time are included, as full, only if there are no others.
+        """
         polled = random.sample(servers, min(len(servers), MAX_POLLED_SERVERS))
         silent = set(polled)
         counts: dict[Pid, int] = {}
@@ -207,9 +221,7 @@ class StreamLocator:
                 for server in polled:
                     nursery.start_soon(ask, server)
 
-        if not counts:
-            return random.choice(list(silent)) if silent else None
-        return min(counts, key=lambda server: (counts[server], random.random()))
+        return counts or dict.fromkeys(silent, MAX_STREAMS)
 
     async def _wait_for_servers(self, name: str) -> list[Pid]:
         changes = self._groups.scope(GROUP_SCOPE).changes(stream_group(name))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
-from contextvars import Context, copy_context
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 from inspect import isasyncgenfunction, iscoroutinefunction
@@ -23,6 +23,7 @@ from barnacle_trio._execution.shared_tasks import SharedTasks, start_eagerly
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import callable_problem
 from barnacle_trio._util.logs import CrashDeduplicator, RateLimitedLogger
+from barnacle_trio._util.task_context import detach_decimal_context
 from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.mailbox import Process
 from barnacle_trio.distribution._processes.messaging import Messaging
@@ -60,10 +61,21 @@ _ENVELOPE_ELEMENTS = 3
 _KINDS = ("error", "exit", "throw")
 
 
-class _Stream:
+class Stream:
     """The state of one open stream."""
 
-    def __init__(self, reader: Pid, limits: Limits, window: int, monitor: Reference) -> None:
+    def __init__(
+        self,
+        ref: Reference,
+        argument: Any,
+        reader: Pid,
+        monitor: Reference,
+        *,
+        limits: Limits,
+        window: int,
+    ) -> None:
+        self.ref = ref
+        self.argument = argument
         self.reader = reader
         self.limits = limits  # The smaller of this node's and the reader's.
         self.window = window  # Bytes that the reader accepts for each of its calls.
@@ -71,8 +83,8 @@ class _Stream:
         self.scope = trio.CancelScope()
         self.failure: Failure | None = None
         self.pending_calls = 0
-        self.has_started = False  # Whether the generator has got a slot.
-        self.has_ended = False
+        self.has_started = False
+        self.ended = trio.Event()  # Set when the generator no longer runs.
         # The last reply, unless the generator fails. Only a complete stream may end with ``done``.
         self.ending: Any = (ERROR, CANCELLED)
 
@@ -84,17 +96,18 @@ class _Stream:
         )
         self.buffer = ItemBuffer(partial(_encode_item, item_limits))
 
+    def stop(self) -> None:
+        """Close the generator."""
+        self.buffer.close()
+        self.scope.cancel("the stream has no reader any more")
+
 
 def _encode_item(limits: Limits, item: Any) -> bytes:
     return bytes(encode_bare(item, limits=limits))
 
 
 class StreamServer:
-    """The gen_server handler for the streams of one name. See `protocol` for its messages.
-
-    While ``max_concurrent`` generators are running, further streams wait for their first item.
-    A drain refuses the waiting streams, so that their readers can turn to another node.
-    """
+    """The gen_server handler for the streams of one name. See `protocol` for its messages."""
 
     cancels_calls = True
 
@@ -105,10 +118,7 @@ class StreamServer:
         nursery: trio.Nursery,
         messaging: Messaging,
         processes: Processes,
-        max_concurrent: int | None = None,
     ) -> None:
-        self._max_concurrent = max_concurrent
-        self._slots = nullcontext() if max_concurrent is None else trio.Semaphore(max_concurrent)
         self._label = shorten(name)
         self._group = stream_group(name)
         self._draining_group = draining_group(name)
@@ -121,7 +131,7 @@ class StreamServer:
 
         self._process: Process
         self._is_in_group = False
-        self._streams: dict[Reference, _Stream] = {}  # By the reference that the reader chose.
+        self._streams: dict[Reference, Stream] = {}  # By the reference that the reader chose.
         self._refs_by_monitor: dict[Reference, Reference] = {}
         self._last_count_request_at = -math.inf
         self._logged_errors = CrashDeduplicator()
@@ -173,7 +183,7 @@ class StreamServer:
                 refusal = self._check_open(reader)
                 if refusal is not None:
                     return ERROR, refusal
-                self._open_stream(ref, argument, reader, options)
+                self._start(self._open_stream(ref, argument, reader, options))
                 return await self._send_items(ref, reader)
             case (Atom("next"), Reference() as ref) if ref in self._streams:
                 return await self._send_items(ref, reader)
@@ -198,20 +208,12 @@ class StreamServer:
                 self._process.join_group(GROUP_SCOPE, self._draining_group)
                 self._process.leave_group(GROUP_SCOPE, self._group)
 
-        self._refuse_waiting_streams()
+        self._on_drain()
         await trio.sleep_until(self._expects_open_until)
         self._work.progressed()
 
-    def _refuse_waiting_streams(self) -> None:
-        if self._max_concurrent is None:
-            return
-
-        # Slots are handed out in the order in which the streams were opened.
-        unfinished = [stream for stream in self._streams.values() if not stream.has_ended]
-        for stream in unfinished[self._max_concurrent :]:
-            if not stream.has_started and stream.reader.node != self._process.pid.node:
-                stream.ending = (ERROR, DRAINING)
-                stream.scope.cancel("the node is draining")
+    def _on_drain(self) -> None:
+        """React to the start of a drain. Streams that have started run to their end."""
 
     def _report_load(self) -> int:
         if self._work.drain_started.is_set():
@@ -227,12 +229,7 @@ class StreamServer:
         if self._work.drain_started.is_set() and reader.node != pid.node and not is_expected:
             return DRAINING
 
-        if len(self._streams) >= MAX_STREAMS:
-            self._log.warning(
-                "[%s] has %d open streams, which is the limit: new streams are refused",
-                self._label,
-                MAX_STREAMS,
-            )
+        if self._is_full():
             return SYSTEM_LIMIT
 
         # Without this check, a peer could make this node dial any node by naming a pid there.
@@ -240,7 +237,21 @@ class StreamServer:
             return NOT_THE_CALLER
         return None
 
-    def _open_stream(self, ref: Reference, argument: Any, reader: Pid, options: list[Any]) -> None:
+    def _is_full(self) -> bool:
+        """Return whether new streams must be refused, and log it if so."""
+        if len(self._streams) < MAX_STREAMS:
+            return False
+
+        self._log.warning(
+            "[%s] has %d open streams, which is the limit: new streams are refused",
+            self._label,
+            MAX_STREAMS,
+        )
+        return True
+
+    def _open_stream(
+        self, ref: Reference, argument: Any, reader: Pid, options: list[Any]
+    ) -> Stream:
         window = 0
         limits = self._limits
         match options:
@@ -251,42 +262,45 @@ class StreamServer:
                     max_elements=min(max_elements, limits.max_elements),
                 )
 
-        stream = _Stream(reader, limits, window, self._process.monitor(reader))
+        monitor = self._process.monitor(reader)
+        stream = Stream(ref, argument, reader, monitor, limits=limits, window=window)
         self._streams[ref] = stream
-        self._refs_by_monitor[stream.monitor] = ref
-        if self._work.drain_started.is_set():
-            self._refuse_waiting_streams()
-        self._tasks.add(partial(self._start_producer, stream, argument, copy_context()))
+        self._refs_by_monitor[monitor] = ref
+        return stream
 
     def _close_stream(self, ref: Reference) -> None:
         stream = self._streams.pop(ref, None)
         if stream is None:
             return
 
-        stream.buffer.close()
-        stream.scope.cancel("the stream has no reader any more")
+        stream.stop()
         del self._refs_by_monitor[stream.monitor]
         self._process.demonitor(stream.monitor)
         self._work.progressed()
 
-    def _start_producer(
-        self, stream: _Stream, argument: Any, context: Context, _scope: trio.CancelScope
-    ) -> Awaitable[None] | None:
-        return start_eagerly(self._produce(stream, argument), context)
+    def _start(self, stream: Stream) -> None:
+        """Start the generator of a stream that a reader has opened."""
+        self._spawn(self._produce, stream)
 
-    async def _produce(self, stream: _Stream, argument: Any) -> None:
+    def _spawn(
+        self, function: Callable[[Stream], Coroutine[Any, Any, None]], stream: Stream
+    ) -> None:
+        """Run ``function(stream)`` in the background, in a copy of the current context."""
+        context = copy_context()
+        self._tasks.add(lambda _scope: start_eagerly(function(stream), context))
+
+    async def _produce(self, stream: Stream) -> None:
+        detach_decimal_context()
         try:
             with stream.scope:
                 await trio.lowlevel.checkpoint_if_cancelled()
-                async with self._slots:
-                    # The stream may have been refused just as it got its slot.
-                    await trio.lowlevel.checkpoint_if_cancelled()
-                    stream.has_started = True
-                    stream.failure = await self._executor.iterate((argument,), stream.buffer)
-                    if not stream.buffer.is_closed:
-                        stream.ending = DONE
+                stream.has_started = True
+                stream.failure = await self._executor.iterate((stream.argument,), stream.buffer)
+                if not stream.buffer.is_closed:
+                    stream.ending = DONE
         finally:
-            stream.has_ended = True
+            stream.argument = None
+            stream.ended.set()
             stream.buffer.finish()
 
         if stream.failure is not None:

@@ -1,0 +1,159 @@
+"""Gets a remote generator started, by submitting a job that names the reader."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import outcome
+import trio
+
+from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError
+from barnacle_trio._jobs.job import Job
+from barnacle_trio._jobs.slots import current_job
+from barnacle_trio._streams.protocol import DRAINING, ERROR, GROUP_SCOPE, STARTED
+from barnacle_trio._streams.reader import StreamReader, flow_options
+from barnacle_trio.distribution._processes.inbox import MAX_MAILBOX, Down
+from barnacle_trio.distribution._processes.mailbox import Mailbox
+from barnacle_trio.distribution._processes.messaging import SHUTDOWN
+from barnacle_trio.distribution._processes.signals import locate
+from barnacle_trio.etf import Atom, Pid
+from .caller import Caller
+from .directory import NOPROC, group_of
+from .function import CallOptions, Definition
+from .protocol import READER
+
+
+class StreamAttempt:
+    """One attempt to run a remote generator. It starts the generator at most once.
+
+    A background task waits for the job, so the generator starts even if nobody reads yet, and a
+    call that reads the stream keeps its own slot.
+    """
+
+    def __init__(
+        self, caller: Caller, definition: Definition, options: CallOptions, request: dict[Atom, Any]
+    ) -> None:
+        self.reader: StreamReader | None = None  # Set once a server has the stream.
+
+        self._caller = caller
+        self._host = caller.host
+        self._definition = definition
+        self._options = options
+        self._request = request
+
+        self._error: Exception | None = None
+        self._refusals: tuple[Atom, ...] = ()  # The reasons that prove that nothing has run.
+        self._is_settled = trio.Event()  # Set when there is a reader or an error.
+        self._until_settled = trio.CancelScope()
+        self._job_scope = trio.CancelScope()
+
+        self._resources = ExitStack()
+        self._ref = self._host.processes.identifiers.make_reference()
+        self._inbox = self._resources.enter_context(
+            self._host.messaging.open_inbox(None, max_length=MAX_MAILBOX)
+        )
+        self._mailbox = Mailbox(self._host.processes, self._inbox, self._host.groups)
+        self._inbox.add_waiter(self._on_started, self._is_start)
+
+    async def submit(self, deadline: float) -> None:
+        """Queue the job, which is cancelled at ``deadline``."""
+        self._job_scope.deadline = deadline
+        with trio.CancelScope(shield=True):  # A cancelled read must not cancel the job.
+            await self._host.nursery.start(self._run_job, name=f"stream {self._definition.name}")
+
+    async def wait_for_worker(self) -> None:
+        """Wait until some worker serves the function, even if it has no free slot."""
+        group = group_of(self._definition)
+        with self._until_settled:
+            changes = self._host.groups.scope(GROUP_SCOPE).changes(group)
+            while not self._caller.directory.servers(group, self._options.node):
+                await anext(changes)
+        if self._error is not None:
+            raise self._error
+
+    async def wait_for_reader(self) -> StreamReader:
+        """Wait until a server has the stream. Raise the error of the job, if it fails before."""
+        await self._is_settled.wait()
+        if self.reader is None:
+            raise self._error or trio.ClosedResourceError("the stream was closed")
+        return self.reader
+
+    def is_refusal(self, error: ProcessDown) -> bool:
+        """Return whether an error of this attempt means that the generator has not started."""
+        return error.reason in self._refusals
+
+    def close(self) -> None:
+        """Withdraw the job, or stop the generator."""
+        self._resources.close()
+        self._job_scope.cancel("the stream was closed")
+        self._settle()
+
+    def _settle(self) -> None:
+        self._is_settled.set()
+        self._until_settled.cancel("the stream has started or failed")
+
+    async def _run_job(self, task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+        current_job.set(None)
+        limits = self._host.processes.signals.limits
+        request = {**self._request, READER: (self._inbox.pid, self._ref, *flow_options(limits))}
+        try:
+            with self._job_scope:
+                job = await self._caller.submit(self._definition, self._options, request)
+                if self.reader is None:  # Otherwise, the server reports how the stream ends.
+                    await self._handle_unstarted(job)
+        except Exception as error:
+            if self.reader is None:
+                self._error = error
+        finally:
+            if not self._job_scope.cancel_called:  # After a timeout, the reader raises the error.
+                self._settle()
+
+    def _is_start(self, message: Any) -> bool:
+        match message:
+            case (self._ref, (tag, Pid() as server)) if tag is STARTED:
+                return self._caller.is_connected(server.node.name)
+        return False
+
+    def _on_started(self, message: outcome.Outcome[Any]) -> None:
+        # A task would be too late: if the connection were replaced before the monitor exists, the
+        # reader would wait for a server that has forgotten it.
+        if isinstance(message, outcome.Error) or self._is_settled.is_set():
+            return
+
+        def on_down(reason: Any) -> None:
+            # To users, ``noproc`` would mean that the generator has not run.
+            down = Down(self._ref, server, SHUTDOWN if reason is NOPROC else reason)
+            self._inbox.deliver_event(down)
+
+        _ref, (_started, server) = message.unwrap()
+        monitors = self._host.processes.monitors
+        monitors.add(self._ref, *locate(server), self._inbox.pid, on_down)
+        self._resources.callback(monitors.demonitor, self._ref)
+
+        self.reader = self._host.create_stream_reader(self._mailbox, server, self._ref)
+        self._settle()
+
+    async def _handle_unstarted(self, job: Job) -> None:
+        """Handle a job that has ended without starting the generator."""
+        match job.result:
+            case Pid() as server if self._caller.is_connected(server.node.name):
+                await self._open_legacy(server)
+            case (Atom("error"), reason) if reason is not NOPROC:
+                raise RemoteError(ERROR.name, reason, node=job.node)
+            case Pid() | (Atom("error"), _):
+                self._refusals = (NOPROC,)
+                raise ProcessDown(NOPROC, "the process of the stream")
+            case other:
+                raise RemoteError(ERROR.name, (Atom("bad_return_value"), other), node=job.node)
+
+    async def _open_legacy(self, server: Pid) -> None:
+        """Open the stream at a server that `LegacyStreamServers` has chosen."""
+        self._refusals = (DRAINING, NOPROC)
+        reader = self._host.create_stream_reader(self._mailbox, server)
+        try:
+            await reader.open(self._host.messaging.send, self._request)
+        except ConnectError as error:  # Nothing was sent.
+            raise ProcessDown(NOPROC, "the process of the stream") from error
+        self.reader = reader
