@@ -110,6 +110,7 @@ class HostLookups:
 
         A list that was requested before this call counts only if it contains the name.
         """
+        shared = None
         with trio.move_on_after(QUERY_TIMEOUT) as scope:
             while True:
                 shared = self._pending_list
@@ -129,7 +130,8 @@ class HostLookups:
                     if is_fresh or (shared.response is not None and name in shared.response.names):
                         return shared.response
                     scope.deadline = trio.current_time() + QUERY_TIMEOUT
-        raise timeout_error(self._host, self._port, QUERY_TIMEOUT)
+        connected = shared is not None and shared.sent.is_set()
+        raise timeout_error(self._host, self._port, QUERY_TIMEOUT, connected=connected)
 
     async def _fetch_list(self, shared: _SharedList, seconds: float) -> None:
         with shared.scope:

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio import NodeName, open_node
+from barnacle_trio import FixedPort, NodeName, open_node
 from barnacle_trio.cli._doctor import _classify_error
 from barnacle_trio.cli._findings import (
     ConnectFailure,
@@ -313,3 +313,26 @@ async def test_tls_against_plain_nodes(tmp_path, node, beam):
     step, found, advice = await expect_failure(beam.name, *given, "--timeout", 3)
     assert (step, found) == ("tls", "no answer to the TLS handshake within 3 s")
     assert "wrong MTU" in advice  # certificates are large
+
+
+async def test_frozen_port_mapper(monkeypatch):
+    # As for a stopped process, the kernel accepts connections that nothing reads.
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        monkeypatch.setenv("ERL_EPMD_PORT", str(listener.getsockname()[1]))
+        step, found, advice = await expect_failure(PEER, "--timeout", 1)
+
+    assert (step, found) == ("port mapper", "127.0.0.1: connected, but no answer within 1 s")
+    assert "frozen" in advice
+    assert "`barnacle epmd`" in advice
+
+
+async def test_node_behind_port_forward():
+    port = free_port()
+    async with open_node(
+        "bob@172.17.0.2", cookie=COOKIE, listen=("127.0.0.1", port), epmd=FixedPort(port)
+    ):
+        step, _found, advice = await expect_failure(PEER, "--fixed-port", port)
+
+    assert step == "handshake"
+    assert f'start it as {PEER}, with listen=("0.0.0.0", {port})' in advice
+    assert "172.17.0.2" not in advice

@@ -113,7 +113,10 @@ async def test_no_response_gives_partial_answer(mapper, epmd_port, answer, nurse
     assert kind_and_nodes(named) == ("partial", {f"snake@{THERE}"})
     (error,) = errors_of(named)
     if answer is mute:
-        assert error.reason == f"the port mapper at '{ELSEWHERE}' did not respond in time"
+        assert error.reason.startswith(
+            f"the port mapper at '{ELSEWHERE}', port {epmd_port} did not answer within 2 s: "
+            "the program that runs it is frozen"
+        )
         assert trio.current_time() < 3
     else:
         assert isinstance(error.__cause__, (PeerUnreachable, RemoteProtocolError))
@@ -127,9 +130,10 @@ async def test_no_hosts_is_not_a_failure():
 async def test_silent_mappers_respect_deadline(autojump_clock, monkeypatch):
     """A stub replaces the port mappers, because this test needs a thousand of them."""
 
-    async def fetch_names(host, _port):
+    async def fetch_names(host, _port, *, timeout):  # noqa: ASYNC109 - as the real function
         if host != THERE:
-            await trio.sleep_forever()
+            await trio.sleep(timeout)
+            raise PeerUnreachable("no answer")
         await trio.lowlevel.checkpoint()
         return NamesResponse({"snake": 4000}, 0)
 
