@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 import trio
 
 from barnacle_trio._errors import ConfigurationError, NodeCrashed
-from barnacle_trio._formatting import safe_repr
+from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._global.cluster import check_member
 from barnacle_trio._names import Match, NodeName, check_host
+from barnacle_trio._platform.files import HOSTS_FILE
 from barnacle_trio._util.anonymous_names import release_basename
 from barnacle_trio._util.background import open_background, require_trio
 from barnacle_trio._util.environment import (
@@ -46,6 +47,7 @@ from .runtime import Runtime
 from .watchdog import watch_loop
 
 if TYPE_CHECKING:
+    from barnacle_trio.distribution._connections.tls import TlsContextCache, TlsNetwork
     from barnacle_trio.distribution._connections.tls_options import TlsOptions
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -61,6 +63,8 @@ ADDRESS_CHECK_INTERVAL = 10.0
 # Seconds to wait for the listen address to appear. VPN and IPv6 addresses can be late at boot.
 ADDRESS_WAIT_TIMEOUT = 10.0
 ADDRESS_POLL_INTERVAL = 0.1
+# Seconds between checks of the expiry dates of the node's certificates.
+CERTIFICATE_CHECK_INTERVAL = 60.0
 
 # The largest valid `max_message`.
 MAX_MESSAGE_BYTES = 2**31 - 1
@@ -122,9 +126,11 @@ async def set_up_node(
             mapper=mapper,
             hidden=hidden,
         )
+        certificates = None
         if tls is not None or options.tls:
             tls_timeout = TLS_TIMEOUT_FRACTION * connect_timeout
             network = await _wrap_in_tls(network, tls, options, tls_timeout)
+            certificates = network.certificates
 
         settings = Settings(
             cookies=secrets,
@@ -137,7 +143,7 @@ async def set_up_node(
             member=member,
             limits=limits,
         )
-        async with run_node(options.name, network, settings) as node:
+        async with run_node(options.name, network, settings, certificates) as node:
             yield node
     finally:
         release_basename(options.name.basename)
@@ -258,13 +264,24 @@ def options_from_environment() -> NodeOptions:
     # The flags must contain some name to be valid. It is replaced below.
     flags = {"ERL_AFLAGS": f"-name name@localhost {os.environ.get('ERL_AFLAGS', '')}"}
     options = NodeOptions.from_erl_flags({**os.environ, **flags})
+    if "@" not in text:
+        text += f"@{_address_of_host_name(text)}"
     try:
-        if "@" not in text:
-            address_infos = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
-            text += f"@{address_infos[0][4][0]}"
         return replace(options, name=check_host(NodeName(text)), short_names=False)
-    except (OSError, ValueError) as error:
+    except ValueError as error:
         raise ConfigurationError(f"{NAME_VARIABLE}: {error}") from error
+
+
+def _address_of_host_name(basename: str) -> str:
+    host = socket.gethostname()
+    try:
+        return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
+    except (OSError, UnicodeError) as error:
+        raise ConfigurationError(
+            f"{NAME_VARIABLE} is {shorten(basename)}, without a host, and this machine's host name "
+            f"{shorten(host)} does not resolve ({error}). Write NAME@ADDRESS, with an address at "
+            f"which other nodes reach this machine, or add the host name to {HOSTS_FILE}"
+        ) from error
 
 
 def _read_name_variable() -> str | None:
@@ -297,7 +314,7 @@ def _check_listen(listen: object) -> None:
 
 async def _wrap_in_tls(
     network: Network, tls: TlsOptions | None, options: NodeOptions, handshake_timeout: float
-) -> Network:
+) -> TlsNetwork:
     # Imported here because most nodes do not use TLS.
     from barnacle_trio.distribution._connections.tls import TlsContextCache, TlsNetwork
     from barnacle_trio.distribution._connections.tls_options import TlsOptions, read_optfile
@@ -349,7 +366,12 @@ def _candidate_ports(
 
 
 @asynccontextmanager
-async def run_node(name: NodeName, network: Network, settings: Settings) -> AsyncIterator[Node]:
+async def run_node(
+    name: NodeName,
+    network: Network,
+    settings: Settings,
+    certificates: TlsContextCache | None = None,
+) -> AsyncIterator[Node]:
     """Run a node on ``network`` for the duration of the block."""
     # This nursery outlives the block, so that even a cancelled node can tell peers it is leaving.
     async with open_background(f"node {name}", NodeCrashed, outlive_body=True) as nursery:
@@ -368,6 +390,11 @@ async def run_node(name: NodeName, network: Network, settings: Settings) -> Asyn
         nursery.start_soon(_watch_address, runtime, name=f"address of {name}")
         nursery.start_soon(runtime.metrics.run, name=f"metrics of {name}")
         nursery.start_soon(runtime.poll_hidden_groups, name=f"groups of {name}")
+        if certificates is not None:
+            runtime.view.record_certificate_warning(certificates.expiry_warning())
+            nursery.start_soon(
+                _watch_certificates, runtime, certificates, name=f"certificates of {name}"
+            )
 
         try:
             builtins = {**runtime.cluster.functions, **runtime.status_service.functions}
@@ -390,6 +417,15 @@ async def _wait_for_address(address: str) -> None:
         await trio.sleep(ADDRESS_POLL_INTERVAL)
         if is_own_address(address):
             return
+
+
+async def _watch_certificates(runtime: Runtime, certificates: TlsContextCache) -> None:
+    """Report certificates that expire soon. Existing connections would not reveal it."""
+    while True:
+        await trio.sleep(CERTIFICATE_CHECK_INTERVAL)
+        if certificates.expiry_warning() is not None:
+            await certificates.contexts()  # The files may have been renewed.
+        runtime.view.record_certificate_warning(certificates.expiry_warning())
 
 
 async def _watch_address(runtime: Runtime) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
@@ -14,7 +15,12 @@ from typing import NamedTuple
 from barnacle_trio import __version__
 from barnacle_trio._execution.running import RunningCalls
 from barnacle_trio._names import NodeName
-from barnacle_trio._status.conditions import CONDITION_ORDER, headline
+from barnacle_trio._status.conditions import (
+    ATTENTION_DELAY,
+    CONDITION_ORDER,
+    format_duration,
+    headline,
+)
 from barnacle_trio._status.journal import MAX_EVENTS
 from barnacle_trio._status.model import (
     Condition,
@@ -25,6 +31,7 @@ from barnacle_trio._status.model import (
     NodeStatus,
     ProcessesInfo,
     ReadOnlyDict,
+    StatusFinding,
     utc,
 )
 from barnacle_trio._status.tracker import Overview
@@ -84,6 +91,9 @@ class StatusCollector:
 
         self.loop_monitor = LoopMonitor(self._identity.name, self._peers)
         self._loop_lag = SlidingMax()
+        self._suspended_seconds = 0.0
+        self._resumed_at = -math.inf
+        self._certificate_warning: str | None = None
 
         # The number of malformed messages. Each one closed its connection.
         self.undecodable = 0
@@ -108,6 +118,7 @@ class StatusCollector:
             )
 
         if isinstance(change, PeerDown):
+            self._report_stall()  # It may be the cause, so it comes first in the log.
             self.overview.down(name, change.reason)
             self._min_connected = min(self._min_connected, self.overview.connected)
             return
@@ -123,10 +134,7 @@ class StatusCollector:
         This is called periodically. ``lag`` is how many seconds late this call is.
         """
         self._loop_lag.record(now, lag)
-        stall = self.loop_monitor.record_pass()
-        if stall is not None:
-            text = f"the event loop was blocked for {stall.seconds:.1f} s by {stall.location}"
-            self.overview.journal.record("blocked", logging.WARNING, text)
+        self._report_stall()
 
         if now >= self._next_health_check:
             self._next_health_check = now + HEALTH_CHECK_INTERVAL
@@ -140,6 +148,33 @@ class StatusCollector:
         while now >= self._step_deadline:  # Several steps pass if the event loop was blocked.
             self._step_deadline += HISTORY_STEP
             self._end_step()
+
+    def _report_stall(self) -> None:
+        """Record an event if the event loop has just been blocked, or the process suspended."""
+        stall = self.loop_monitor.record_pass()
+        if stall is None:
+            return
+
+        journal = self.overview.journal
+        if stall.location is None:
+            self._suspended_seconds = stall.seconds
+            self._resumed_at = journal.now().clock
+            journal.record("suspended", logging.WARNING, _describe_suspension(stall.seconds))
+        else:
+            text = f"the event loop was blocked for {stall.seconds:.1f} s by {stall.location}"
+            journal.record("blocked", logging.WARNING, text)
+
+    def record_certificate_warning(self, warning: str | None) -> None:
+        """Set or clear the warning about the node's certificates. A new one is logged."""
+        if warning is not None and warning != self._certificate_warning:
+            self.overview.journal.record("certificate", logging.WARNING, warning)
+        self._certificate_warning = warning
+
+    def _warnings(self, now: float) -> Iterator[str]:
+        if now - self._resumed_at < ATTENTION_DELAY:
+            yield _describe_suspension(self._suspended_seconds)
+        if self._certificate_warning is not None:
+            yield self._certificate_warning
 
     def _check_health(self, now: float) -> None:
         for connection in self._peers.remote():
@@ -187,16 +222,19 @@ class StatusCollector:
         connected, sent, received = (
             zip(*self._history, strict=True) if self._history else ((), (), ())
         )
+        summary = headline(
+            peers.values(),
+            barnacles,
+            now=utc(wall),
+            left=left,
+            left_out=left_out,
+            stuck_calls=[call.describe() for call in self._running if call.is_stuck],
+        )
+        # These concern the node itself. They leave the level, and so exit codes, unchanged.
+        warnings = (StatusFinding(None, None, text) for text in self._warnings(now))
         return NodeStatus(
             at=utc(wall),
-            headline=headline(
-                peers.values(),
-                barnacles,
-                now=utc(wall),
-                left=left,
-                left_out=left_out,
-                stuck_calls=[call.describe() for call in self._running if call.is_stuck],
-            ),
+            headline=replace(summary, findings=(*warnings, *summary.findings)),
             node=NodeInfo(
                 name=overview.node,
                 creation=self._identity.creation,
@@ -256,3 +294,10 @@ class StatusCollector:
             dropped=sum(self._processes.dropped()) + self.undecodable,
             jobs=ReadOnlyDict({name: JobsInfo(**counts) for name, counts in jobs.items()}),
         )
+
+
+def _describe_suspension(seconds: float) -> str:
+    return (
+        f"this node was suspended for {format_duration(seconds)} (it was stopped, got no CPU time, "
+        "or C code held the GIL). If it lost connections then, its peers are not the cause"
+    )

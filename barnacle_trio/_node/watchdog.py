@@ -29,16 +29,21 @@ logger = logging.getLogger("barnacle_trio.node")
 BLOCKED_THRESHOLD = 2.0
 # Seconds for which a blocked node is kept connected. After that, peers see it go silent.
 MAX_KEEPALIVE_TIME = 60.0
+# A pause of the whole process is reported if it lasts this many seconds.
+SUSPENDED_THRESHOLD = 5.0
 # Seconds between two checks by the watchdog thread.
 CHECK_INTERVAL = 0.5
 MAX_LOGGED_FRAMES = 4
 
 
 class LoopStall(NamedTuple):
-    """The event loop was blocked for ``seconds`` by the functions in ``location``."""
+    """The event loop was blocked for ``seconds`` by the functions in ``location``.
+
+    ``location`` is None if the watchdog thread did not run either: the whole process was paused.
+    """
 
     seconds: float
-    location: str
+    location: str | None
 
 
 class LoopMonitor:
@@ -58,9 +63,10 @@ class LoopMonitor:
 
         location = self._location
         self._location = None
-        if location is None:
+        seconds = self._last_pass - previous
+        if location is None and seconds < SUSPENDED_THRESHOLD:
             return None
-        return LoopStall(self._last_pass - previous, location)
+        return LoopStall(seconds, location)
 
     def check(self, now: float) -> None:
         """If the event loop is blocked, send ticks to the peers, and log one warning per stall.

@@ -198,3 +198,16 @@ async def test_settings_from_environment(settings, name, monkeypatch):
         assert node.name == name
         await peer.connect(name)
         assert set(await configured()(node.name)) == {name, "b@127.0.0.1"}
+
+
+async def test_name_variable_with_unresolvable_host(monkeypatch):
+    def getaddrinfo(*_args, **_options):
+        raise socket.gaierror(-2, "Name or service not known")
+
+    monkeypatch.setenv("BARNACLE_NAME", "w")
+    monkeypatch.setattr(socket, "gethostname", lambda: "box")
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+    with pytest.raises(ConfigurationError, match=r"'box' does not resolve .* Write NAME@ADDRESS"):
+        async with open_node(cookie=COOKIE):
+            pass
