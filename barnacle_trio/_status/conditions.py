@@ -328,7 +328,7 @@ def _peer_finding(peer: PeerStatus) -> StatusFinding | None:
     if peer.flapping is None or peer.name is None:
         return finding
 
-    text = describe_flapping(peer.flapping)
+    text = describe_flapping(peer.flapping, hidden=peer.hidden)
     if finding is not None:
         text = f"{finding.text}. It {text}"
     return StatusFinding(peer.condition, peer.name, text, _doctor_command(peer.name))

@@ -23,6 +23,11 @@ _ADVICE: dict[FlapCause, str] = {
     "restarts": "It keeps restarting: see its log",
     "unresponsive": "It sometimes stops responding: it may be overloaded or on a poor network",
 }
+# Nothing prunes a hidden connection, so only the network remains as a cause.
+_HIDDEN_DISCONNECTS_ADVICE = (
+    "The network may drop large packets, which `barnacle doctor` checks, or a firewall or a proxy "
+    "may close connections"
+)
 
 
 class LossSeries(NamedTuple):
@@ -61,9 +66,12 @@ class LossSeries(NamedTuple):
         return "disconnects"
 
 
-def describe_flapping(flapping: PeerFlapping) -> str:
+def describe_flapping(flapping: PeerFlapping, *, hidden: bool | None) -> str:
     """Describe a peer's repeated connection losses, their likely cause, and what to do.
 
-    The text is a phrase that follows the peer's name.
+    The text is a phrase that follows the peer's name. ``hidden`` is true if either node is.
     """
-    return f"lost its connection {flapping.losses} times in a row. {_ADVICE[flapping.cause]}"
+    advice = _ADVICE[flapping.cause]
+    if hidden and flapping.cause == "disconnects":
+        advice = _HIDDEN_DISCONNECTS_ADVICE
+    return f"lost its connection {flapping.losses} times in a row. {advice}"

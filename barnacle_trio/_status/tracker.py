@@ -430,7 +430,7 @@ class Overview:
             return
 
         barnacle, _intent = intents[0]
-        text = f"{history.name} {describe_flapping(flapping)}"
+        text = f"{history.name} {describe_flapping(flapping, hidden=history.hidden)}"
         self.journal.record("flapping", logging.WARNING, text, barnacle=barnacle, peer=history.name)
 
 

@@ -10,7 +10,7 @@ from barnacle_trio._status.model import utc
 from barnacle_trio._status.render import MessageRates, page_snapshot, render_text
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio.metrics import prometheus_text
-from barnacle_trio.testing import open_memory_nodes
+from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 
 A, B = "a@127.0.0.1", "b@127.0.0.1"
 
@@ -44,6 +44,26 @@ async def test_peer_that_keeps_disconnecting(autojump_clock):
         assert a.status().headline.level == "whole"
         assert a.status().peers[B].flapping is None
         assert "\nbarnacle_flapping_peers 0" in prometheus_text(a)
+
+
+async def test_hidden_node_is_not_advised_to_hide(autojump_clock):
+    network = MemoryNetwork()
+    async with (
+        network.open_node(A, hidden=True) as a,
+        network.open_node(B) as b,
+        open_barnacle(epmd([B]), a) as barnacle,
+    ):
+        for _ in range(3):
+            await barnacle.wait_for_nodes(1)
+            await b.disconnect(A)
+            await trio.sleep(2.5)
+        status = a.status()
+
+    [finding] = status.headline.findings
+    [event] = [event for event in status.events if event.event == "flapping"]
+    for text in (finding.text, event.text):
+        assert "large packets" in text
+        assert "hidden" not in text
 
 
 async def reconnect(overview, reasons, *, restarts=False, interval=5.0):
