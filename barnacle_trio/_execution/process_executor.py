@@ -15,7 +15,7 @@ import trio
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._platform.processes import usable_cores
-from barnacle_trio._util.callables import function_name
+from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.user_code import Contained, log_cleanup_error
 from . import worker_main
 from .containment import call_contained
@@ -43,7 +43,7 @@ class InProcess(Generic[P, Result]):
         self.function = function
         self.__qualname__ = function_name(function)
         with suppress(ValueError):  # Some functions that are written in C have no signature.
-            self.__signature__ = inspect.signature(function)
+            self.__signature__ = signature_of(function)
 
     def __repr__(self) -> str:
         return f"in_process({self.function!r})"

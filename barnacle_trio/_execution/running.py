@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from barnacle_trio._errors import printable
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.stacks import coroutine_frames, describe_line, thread_frames, user_stack
 from .limit import CapacityLimit
@@ -67,7 +68,8 @@ class RunningCall:
 
     def describe(self) -> str:
         """Return the name, the age and the location of the call."""
-        text = f"{self.name}, running for {trio.current_time() - self.started_at:.0f} s"
+        age = trio.current_time() - self.started_at
+        text = f"{printable(self.name)}, running for {age:.0f} s"
         location = self.location()
         return text if location is None else f"{text}, in {location}"
 
@@ -152,7 +154,7 @@ class RunningCalls:
         call.coroutine = None
         if call.is_stuck:
             age = trio.current_time() - call.started_at
-            logger.info("the stuck call of %s has ended after %.0f s", call.name, age)
+            logger.info("the stuck call of %s has ended after %.0f s", printable(call.name), age)
 
     async def _watch(self) -> None:
         while self._stuck_at:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError, ProcessExit
+from barnacle_trio._errors import ConfigurationError, ProcessExit, printable
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.thread_executor import ThreadExecutor
@@ -93,7 +93,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
     """Run a worker until the node is closed. Restart the worker after an exit signal."""
     exit_log = RateLimitedLogger(logger)
 
-    with executors.thread_for(options.name, options.slots) as thread:
+    with executors.thread_for(printable(options.name), options.slots) as thread:
         while not processes.left:
             worker = JobWorker(options, processes, executors, nursery, thread)
             try:
@@ -103,7 +103,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
             except ProcessExit as exit_signal:
                 reason = shorten(exit_signal.reason, 200)
                 exit_log.warning(
-                    "[%s] received an exit signal (%s); restarting", options.name, reason
+                    "[%s] received an exit signal (%s); restarting", printable(options.name), reason
                 )
 
             task_status = trio.TASK_STATUS_IGNORED
@@ -352,7 +352,7 @@ class JobWorker:
             return LOST, encode(NOCONNECTION)
 
         if error is not None and failure.raised is None and self._failure_kinds.is_new(error):
-            logger.warning("[%s] a job failed", self._options.name, exc_info=error)
+            logger.warning("[%s] a job failed", printable(self._options.name), exc_info=error)
 
         # A gen_server caller would mistake the reason ``busy`` for a refusal, and run the job
         # again.

@@ -136,7 +136,7 @@ def call_definition(function: object, method: str) -> Definition:
     """Return the definition of a function that was passed to ``method``, and does not yield."""
     definition = definition_of(function, method)
     if definition.signature.is_stream:
-        name = definition.name
+        name = definition.label
         raise ConfigurationError(
             f"{method}() expects a function that returns, but {name}() yields: "
             f"use `async with node.stream({name}, ...) as items`"

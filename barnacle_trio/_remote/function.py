@@ -155,7 +155,7 @@ class RemoteFunction(Generic[P, Result_co]):
         return result
 
     def __repr__(self) -> str:
-        return f"<remote function {self.name}>"
+        return f"<remote function {self._definition.label}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         parts = (self._definition, self._implementation, self._options, self._serve_options)

@@ -29,7 +29,7 @@ def open_stream(
     """Check the function and its arguments, and return the block that reads its items."""
     definition = definition_of(function, "stream")
     if not definition.signature.is_stream:
-        name = definition.name
+        name = definition.label
         raise ConfigurationError(
             f"stream() expects a function that yields, but {name}() does not: "
             f"use `await node.run({name}, ...)`"
@@ -156,7 +156,7 @@ class RemoteStream:
                 has_details = attempt.reader is not None and attempt.reader.failure is not None
                 if error.reason is SYSTEM_LIMIT and not has_details:
                     error.message = (
-                        f"{self._definition.name}() has too many open streams, of which a node "
+                        f"{self._definition.label}() has too many open streams, of which a node "
                         f"accepts {MAX_STREAMS}: open fewer at a time, or add workers"
                     )
                 raise
@@ -198,7 +198,7 @@ class RemoteStream:
             return StopAsyncIteration()
         # A silent end would pass for a complete stream.
         return trio.ClosedResourceError(
-            f"the stream of {self._definition.name}() is closed: "
+            f"the stream of {self._definition.label}() is closed: "
             "read its items inside the `async with` block"
         )
 

@@ -1,6 +1,7 @@
 """What a caller learns about an exception on another node."""
 
 import traceback
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 import pytest
@@ -208,3 +209,32 @@ async def test_declared_exception_does_not_count_as_a_failure():
         jobs = worker.status().processes.jobs
     assert (jobs["remote:discount"].done, jobs["remote:discount"].failed) == (1, 0)
     assert (jobs["remote:fail"].done, jobs["remote:fail"].failed) == (0, 1)
+
+
+async def test_function_name_cannot_forge_a_log_line(autojump_clock, caplog):
+    name = "price\nERROR forged"
+
+    @remote(name=name)
+    async def price(item: int) -> int:
+        return "no int"
+
+    @remote(name=f"{name} stream")
+    async def prices() -> AsyncIterator[int]:
+        yield "no int"
+
+    caplog.set_level("DEBUG")
+    async with open_cluster(price, prices) as (caller, _):
+        for attempt in (
+            lambda: caller.run(price, 1),
+            lambda: caller.run(price),
+            lambda: caller.rpc(ONE, "python", name, "x"),
+            lambda: read(caller, prices),
+            lambda: caller.run(prices),
+            lambda: read(caller, price, 1),
+        ):
+            with pytest.raises(Exception, match=r"price\\nERROR forged") as caught:
+                await attempt()
+            assert name not in "".join(traceback.format_exception(caught.value))
+
+    assert r"[remote:price\nERROR forged] a job failed" in caplog.text
+    assert name not in caplog.text + repr(price)

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 
 import pytest
 import trio
@@ -182,3 +183,63 @@ async def test_opentelemetry_is_not_imported():
     async with run_program(*PYTHON, "-c", WITHOUT_TRACING) as program:
         result = await program.end(None)
     assert result.out == "False\n", result.err
+
+
+async def test_lambda_with_an_async_model_stays_in_the_trace(recorder):
+    async def model(number):
+        await trio.lowlevel.checkpoint()
+        with span("inside"):
+            raise KeyError(number)
+
+    async with open_cluster(plain.implement(lambda number: model(number))) as (caller, _):
+        with span("request"), pytest.raises(RemoteError):
+            await caller.run(plain, 1)
+
+    assert recorder.paths() == ["request", *call_paths("plain")]
+    inside, server, client, _request = recorder.exporter.get_finished_spans()
+    assert inside.end_time <= server.end_time
+    assert server.attributes["error.type"] == client.attributes["error.type"] == "KeyError"
+
+
+async def test_spans_name_the_function_and_the_worker(recorder):
+    async with open_cluster(plain, plain_stream) as (caller, worker):
+        await caller.run(plain, 1)
+        await read(caller, plain_stream)
+        async with caller.run_many(plain, [1]) as done:
+            await done.receive()
+
+    spans = [span for span in recorder.exporter.get_finished_spans() if span.name != "inside"]
+    assert len(spans) == 6
+    for finished in spans:
+        assert dict(finished.attributes) == {
+            "rpc.system": "barnacle_trio",
+            "rpc.system.name": "barnacle_trio",
+            "rpc.method": finished.name,
+            "server.address": "h",
+            "barnacle.worker": worker.name,
+        }
+
+
+async def test_each_call_of_a_batch_has_its_own_spans(recorder):
+    sizes = []
+
+    def model(numbers):
+        sizes.append(len(numbers))
+        with span("inside"):
+            return [number or KeyError(number) for number in numbers]
+
+    async def call(number):
+        with span("request"), suppress(RemoteError):
+            await caller.run(plain, number)
+
+    served = plain.implement(model, batch=8)
+    async with open_cluster(served) as (caller, _), trio.open_nursery() as nursery:
+        for number in range(3):
+            nursery.start_soon(call, number)
+
+    client, server, inside = call_paths("plain")
+    assert sizes == [3]
+    assert recorder.paths() == sorted(["request", client, server] * 3 + [inside])
+    failed = [span for span in recorder.exporter.get_finished_spans() if not span.status.is_ok]
+    assert len(failed) == 2
+    assert failed[0].context.trace_id == failed[1].context.trace_id

@@ -1,0 +1,186 @@
+"""Other decorators above and below `@remote`."""
+
+import asyncio
+import functools
+import threading
+from asyncio import run
+from collections.abc import Iterator
+
+import pytest
+import trio
+
+from barnacle_trio import RemoteError, remote
+from barnacle_trio._remote.function import with_max_concurrent
+from tests.remote.shop import ONE, open_cluster, read
+
+wrapt = pytest.importorskip("wrapt", reason="it needs wrapt (pip install wrapt)")
+
+
+@wrapt.decorator
+def admins_only(function, _instance, args, kwargs):
+    if args[0] != "admin":
+        raise PermissionError("denied")
+    return function(*args, **kwargs)
+
+
+@admins_only
+@remote
+def salary(user: str) -> int:
+    return 42
+
+
+@admins_only
+@remote
+async def salary_async(user: str) -> int:
+    await trio.lowlevel.checkpoint()
+    return 42
+
+
+@admins_only
+@remote(in_process=True)
+def salary_in_process(user: str) -> int:
+    return 42
+
+
+@remote
+def declared(user: str) -> int:
+    raise NotImplementedError
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        pytest.param(salary, id="plain"),
+        pytest.param(salary_async, id="async"),
+        pytest.param(salary_in_process, id="in_process", marks=pytest.mark.slow),
+        pytest.param(with_max_concurrent(salary, 2), id="with_max_concurrent"),
+        pytest.param(admins_only(declared.implement(lambda _user: 42)), id="implemented"),
+        pytest.param(declared.implement(salary), id="as implementation"),
+    ],
+)
+async def test_worker_calls_through_a_proxy(function, caplog):
+    async with open_cluster(function) as (caller, _):
+        assert await caller.run(function, "admin") == 42
+        assert caplog.messages == []
+        with pytest.raises(RemoteError, match="PermissionError: denied"):
+            await caller.run(function, "guest")
+        with pytest.raises(RemoteError, match="PermissionError: denied"):
+            await caller.rpc(ONE, "python", function.name, "guest")
+
+
+async def test_worker_streams_through_a_proxy():
+    @admins_only
+    @remote
+    def salaries(user: str) -> Iterator[int]:
+        yield 42
+
+    async with open_cluster(salaries) as (caller, _):
+        assert await read(caller, salaries, "admin") == [42]
+        with pytest.raises(RemoteError, match="denied"):
+            await read(caller, salaries, "guest")
+
+
+async def test_proxy_of_a_batched_function_gets_single_calls(caplog):
+    checked = admins_only(declared.implement(lambda users: [42] * len(users), batch=8))
+    async with open_cluster(checked) as (caller, _):
+        assert await caller.run(declared, "admin") == 42
+        with pytest.raises(RemoteError, match="denied"):
+            await caller.run(declared, "guest")
+    assert "declared() runs in batches of one" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        pytest.param(salary.implement(len), id="implement"),
+        pytest.param(salary.options(timeout=5), id="options"),
+        pytest.param(admins_only(salary_in_process), id="not importable"),
+    ],
+)
+async def test_skipped_proxy_is_logged(function, single_node, nursery, caplog):
+    await nursery.start(single_node.serve, function)
+    assert f"remote calls of {function.name}() skip a decorator" in caplog.text
+
+
+def with_asyncio_run(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        return asyncio.run(function(*args))
+
+    return wrapper
+
+
+def with_imported_run(function):
+    return functools.wraps(function)(lambda *args: run(function(*args)))
+
+
+def with_own_loop(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        loop = asyncio.new_event_loop()
+        try:
+            return loop.run_until_complete(function(*args))
+        finally:
+            loop.close()
+
+    return wrapper
+
+
+def passing(function):
+    return functools.wraps(function)(lambda *args: function(*args))
+
+
+@pytest.mark.parametrize(
+    "decorator",
+    [with_asyncio_run, with_imported_run, with_own_loop, lambda f: passing(with_asyncio_run(f))],
+)
+async def test_wrapper_that_runs_an_event_loop_gets_a_thread(decorator):
+    @remote
+    @decorator
+    async def thread() -> int:
+        await asyncio.sleep(0)
+        return threading.get_ident()
+
+    async with open_cluster(thread) as (caller, _):
+        assert await caller.run(thread) != threading.get_ident()
+
+
+async def test_other_plain_wrappers_run_in_the_event_loop(autojump_clock):
+    async def sleep(seconds: int) -> int:
+        await trio.sleep(seconds)
+        return seconds
+
+    @remote
+    @functools.wraps(sleep)
+    def cached(seconds):
+        trio.lowlevel.current_task()  # This fails in a thread.
+        return sleep(seconds) if seconds else 0
+
+    async with open_cluster(cached) as (caller, _):
+        assert await caller.run(cached, 0) == 0
+        with trio.fail_after(2):
+            async with trio.open_nursery() as nursery:
+                for _ in range(10):
+                    nursery.start_soon(caller.run, cached, 1)
+
+
+def test_decorator_without_wraps_is_logged_once(caplog):
+    def careless(function):
+        def wrapper(*args, **kwargs):
+            return function(*args, **kwargs)
+
+        return wrapper
+
+    def careful(function):
+        return functools.wraps(function)(careless(function))
+
+    def price(item: str) -> int: ...
+
+    remote(careless(price), name="price")
+    remote(careful(price))
+    assert caplog.messages == []
+
+    remote(careless(price))
+    remote(careless(len))
+    (message,) = caplog.messages
+    assert "is then named 'wrapper'" in message
