@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable
 from itertools import pairwise
@@ -219,9 +220,7 @@ class ThreadExecutor(Executor):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._stop_generator_if_cancelled, buffer, has_exited)
                 try:
-                    result = await trio.to_thread.run_sync(
-                        run, limiter=trio.CapacityLimiter(1), thread_name=self.name
-                    )
+                    result = await self._run_outside_pool(run)
                 finally:
                     has_exited.set()
         finally:
@@ -229,6 +228,17 @@ class ThreadExecutor(Executor):
             if errors:
                 raise errors.pop()
         return result
+
+    async def _run_outside_pool(self, work: Callable[[], Any]) -> Any:
+        """Run ``work``, which never raises, in the dedicated thread or else in a new one."""
+        call = ThreadCall(_Work(self.name, work), (), copy_context())
+        if self._dedicated is not None and self._dedicated.try_put(call):
+            result = await call.wait()
+            if result is not NOT_RUN:
+                return result
+
+        limiter = trio.CapacityLimiter(1)
+        return await trio.to_thread.run_sync(work, limiter=limiter, thread_name=self.name)
 
     async def _stop_generator_if_cancelled(
         self, buffer: ItemBuffer, has_exited: trio.Event
@@ -260,6 +270,19 @@ class ThreadExecutor(Executor):
 
         await has_exited.wait()
         self._lingering -= 1
+
+
+@dataclass
+class _Work:
+    """A `BlockingFunction` for a single call."""
+
+    name: str
+    function: Callable[[], Any]
+    slowness: int = 0
+    last_thread: SerialThread | None = None
+
+    def call_blocking(self, args: Sequence[Any]) -> Any:
+        return self.function()
 
 
 def _copy_items(iterable: Iterable[Any], buffer: ItemBuffer) -> None:

@@ -334,6 +334,7 @@ class Node:
             annotation.
           trio.ClosedResourceError: this node was closed.
         """
+        self._runtime.check_loop()
         return await self._runtime.caller.run(function, args, kwargs)
 
     @overload

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from threading import get_ident
 from typing import Any
 
 import trio
@@ -22,6 +23,7 @@ from barnacle_trio._remote.serving import FunctionServer
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._streams.reader import StreamLocator, StreamReader
 from barnacle_trio._transport import PeerChange, PeerDown
+from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._connections.accept import HandshakeServer
 from barnacle_trio.distribution._connections.connection import Receiver
@@ -73,6 +75,7 @@ class Runtime:
         self.settings = settings
         self.nursery = nursery
         self.closed = False
+        self._thread_id = get_ident()
         self._job_submitters: dict[tuple[str, Level], Submitter] = {}
         self.active_drain: Drain | None = None
         # None until `drain` has returned. After that, the variable is true in the tasks that called
@@ -174,11 +177,21 @@ class Runtime:
         return self.cluster.members.value
 
     def check_open(self) -> None:
-        """Raise `trio.ClosedResourceError` if the node was closed."""
+        """Raise `trio.ClosedResourceError` if the node was closed, and see `check_loop`."""
         if self.closed:
             raise trio.ClosedResourceError("this node was closed")
+        self.check_loop()
         if self.saw_drain is not None and self.saw_drain.get():
             raise trio.ClosedResourceError("this node was closed: it has drained")
+
+    def check_loop(self) -> None:
+        """Raise `RuntimeError` in another event loop, whose tasks would crash the node."""
+        if get_ident() != self._thread_id and (trio.lowlevel.in_trio_run() or is_in_asyncio_loop()):
+            raise RuntimeError(
+                "this node belongs to another event loop, so the call was not made. In a plain "
+                "function that the node serves, use blocking.current_client(). From another "
+                "thread, use trio.from_thread.run"
+            )
 
     def check_peer(self, name: str) -> NodeName:
         """Check that the node is open, and validate the name of a peer."""
@@ -275,6 +288,7 @@ class Runtime:
 
     async def drain(self, grace: float) -> None:
         """Leave the cluster gracefully; see `Node.drain`."""
+        self.check_loop()
         check_seconds("grace", grace, allow_zero=True, finite=True)
         if self.active_drain is None:
             self.check_open()

@@ -10,6 +10,7 @@ from typing import Any
 import trio
 
 from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._execution.thread_pool import DedicatedThread
 from barnacle_trio._jobs.protocol import payload_limits
 from barnacle_trio._jobs.worker import WorkerOptions, serve_worker
 from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS
@@ -77,7 +78,9 @@ class FunctionServer:
         self, served: Served, ended: trio.Event, *, task_status: trio.TaskStatus[Pid]
     ) -> None:
         if served.definition.signature.is_stream:
-            await self._serve_streams(served, task_status)
+            name = served.definition.wire_name
+            with self._host.executors.thread_for(name, served.max_concurrent) as thread:
+                await self._serve_streams(served, thread, task_status)
         else:
             await self._serve_calls(served, task_status)
         ended.set()
@@ -102,13 +105,13 @@ class FunctionServer:
             await self._serve_jobs(options, task_status=task_status)
 
     async def _serve_streams(  # noqa: ASYNC128 - task_status is forwarded
-        self, served: Served, task_status: trio.TaskStatus[Pid]
+        self, served: Served, thread: DedicatedThread | None, task_status: trio.TaskStatus[Pid]
     ) -> None:
         host = self._host
         definition = served.definition
         slots = served.max_concurrent
         name = definition.wire_name
-        executor = host.executors.create(served.handler)
+        executor = host.executors.create(served.handler, thread=thread)
         submit = partial(self._caller.submit, definition, CallOptions(node=host.name))
 
         async with open_background("serve") as nursery:

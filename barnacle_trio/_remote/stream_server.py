@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from barnacle_trio._execution.executor import Executor
+from barnacle_trio._execution.running import RunningCall, current_call
 from barnacle_trio._jobs.slots import current_job
 from barnacle_trio._streams.protocol import (
     DONE,
@@ -51,6 +52,7 @@ class QueuedStreamServer(StreamServer):
         self._submit = submit
         # The streams of legacy readers that wait for a slot, each with the scope of its job.
         self._waiting: dict[Reference, trio.CancelScope] = {}
+        self._calls: dict[Reference, RunningCall | None] = {}  # The jobs of running generators.
 
     async def run_job(self, request: Any) -> Any:
         """Run a generator to its end. Return ``done``, its `Failure`, or ``{error, Refusal}``."""
@@ -70,6 +72,7 @@ class QueuedStreamServer(StreamServer):
         # Unlike a call, a generator keeps its slot while it waits for nested calls.
         current_job.set(None)
         self._free_slots -= 1
+        self._calls[ref] = current_call.get()
         self._spawn(self._produce, stream)
         try:
             await stream.ended.wait()
@@ -80,6 +83,7 @@ class QueuedStreamServer(StreamServer):
             raise
         finally:
             self._free_slots += 1
+            self._calls.pop(ref, None)
         return stream.failure or DONE
 
     def _check_job(self, reader: Pid) -> Any:
@@ -126,6 +130,9 @@ class QueuedStreamServer(StreamServer):
                 self._withdraw(ref)
 
     def _close_stream(self, ref: Reference) -> None:
+        # A legacy reader stops its stream without cancelling the job.
+        if (call := self._calls.get(ref)) is not None:
+            self._host.executors.running.mark_cancelled(call)
         self._withdraw(ref)
         super()._close_stream(ref)
 

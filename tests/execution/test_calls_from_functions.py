@@ -249,6 +249,10 @@ async def test_worker_process_has_no_node(wants_client):
 
 MISTAKES = {
     "no await": lambda node: closed(node.run(double, 1)) + 1,
+    "trio.run": lambda node: trio.run(node.run, double, 1),
+    "stream": lambda node: trio.run(read, node, count, 1),
+    "rpc": lambda node: trio.run(node.rpc, A, "m", "f"),
+    "drain": lambda node: trio.run(node.drain),
     "asyncio.run": lambda node: asyncio.run(node.run(double, 1)),
     "anyio": lambda node: anyio.from_thread.run(node.run, double, 1),
 }

@@ -3,6 +3,7 @@
 import sqlite3
 import threading
 import time
+from collections.abc import Iterator
 from functools import partial
 
 import pytest
@@ -76,6 +77,21 @@ async def test_function_with_one_slot_keeps_its_thread(a, b, nursery):
 
     async with a.run_many(query, [0] * 50 + delays) as done:
         assert {job.result async for job in done} == {0}
+
+
+async def test_generator_with_one_slot_keeps_its_thread(single_node, nursery):
+    store = Store()
+
+    @remote
+    def rows() -> Iterator[int]:
+        yield store.call(0, None)
+
+    await nursery.start(single_node.serve, rows)
+    for _ in range(3):
+        async with single_node.stream(rows) as items:
+            assert [item async for item in items] == [0]
+        nursery.start_soon(trio.to_thread.run_sync, time.sleep, 0.05)  # This takes an idle thread.
+        await trio.testing.wait_all_tasks_blocked()
 
 
 async def test_job_keeps_its_thread_after_a_cancellation(single_node, nursery):

@@ -12,6 +12,7 @@ import trio
 
 from barnacle_trio import Atom, ProcessDown, remote
 from barnacle_trio._execution import running
+from barnacle_trio._remote.function import definition_of
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.memory_pairs import A, B, C
 
@@ -76,7 +77,7 @@ def _short_timeout(monkeypatch):
 
 
 @on_both
-@pytest.mark.parametrize("kind", ["plain", "task"])
+@pytest.mark.parametrize("kind", ["plain", "task", "plain_stream", "task_stream"])
 def test_stuck_call_is_logged_and_in_status(backend, kind, caplog):
     caplog.set_level(logging.INFO)
     hang = Hang()
@@ -114,15 +115,34 @@ def test_stuck_call_is_logged_and_in_status(backend, kind, caplog):
             assert headline.text == "The other node is up; 1 call is stuck"
             [finding] = headline.findings
             for text in (caplog.text, finding.text):
-                assert "remote:fetch, running for " in text
+                assert ":fetch, running for " in text
                 assert f"in {innermost.__name__} ({__file__}:" in text
             assert f", in {kind}\n" in caplog.text  # The log has the whole stack.
 
             hang.may_end.set()
-            await until(lambda: "the stuck call of remote:fetch has ended" in caplog.text)
+            await until(lambda: ":fetch has ended after" in caplog.text)
             assert not worker.status().headline.findings
 
     anyio.run(main, backend=backend)
+
+
+async def test_stuck_stream_of_a_legacy_reader_is_logged(caplog):
+    hang = Hang()
+
+    @remote
+    async def rows() -> AsyncIterator[int]:
+        yield 1
+        await hang.in_task()
+
+    async def read(node):
+        definition = definition_of(rows, "stream")
+        request = definition.signature.dump_request((), {})
+        async with node.stream((definition.wire_name, B), request) as items:
+            return [item async for item in items]
+
+    async with cluster(hang, rows) as (caller, _, _, _):
+        await abandon(hang, read, caller)
+        await until(lambda: ":rows, running for " in caplog.text)
 
 
 async def test_slow_and_promptly_cancelled_calls_are_not_stuck(autojump_clock, caplog):
