@@ -14,11 +14,11 @@ from . import arrays, choices, containers, record_classes, records, scalars, str
 from .base import Conversion, Resolver, Style, refusing_cycles
 from .custom import CustomType, custom_conversion
 from .hints import class_of, is_subclass, is_union, name_of, unwrap
-from .untyped import ANY
+from .untyped import ANY, RAW, RawTerm
 
 _Factory = Callable[[Any, Resolver], Conversion]
 
-_FIXED = {Any: ANY} | scalars.CONVERSIONS | structs.CONVERSIONS
+_FIXED = {Any: ANY, RawTerm: RAW} | scalars.CONVERSIONS | structs.CONVERSIONS
 
 # The first rule that matches an annotation creates its conversion.
 _RULES: list[tuple[Callable[[Any], bool], _Factory]] = [

@@ -110,3 +110,10 @@ _STRUCT_LOADS = {
 }
 
 ANY = Conversion("Any", _dump, _load, dump_key=_dump_key, load_key=_load_key)
+
+
+class RawTerm:
+    """A private annotation that leaves a term unconverted, for ``barnacle call``."""
+
+
+RAW = Conversion("term", lambda term: term, lambda term: term)

@@ -51,7 +51,7 @@ class Directory:
 
     def report_missing(self, definition: Definition, node: str | None) -> NotServedError | None:
         """Handle a call that has had no worker for some seconds. Return its error, if it fails."""
-        problem = self._describe_missing(definition, node)
+        problem = self.describe_missing(definition, node)
         if node is not None:
             return NotServedError(NOPROC, f"cannot call {definition.name}(): {problem}")
 
@@ -62,10 +62,10 @@ class Directory:
         """Return the error for a call that has exceeded its timeout."""
         text = f"{definition.name}() did not finish within {options.timeout:g} s"
         if not self.servers(group_of(definition), options.node):
-            text += f": {self._describe_missing(definition, options.node)}"
+            text += f": {self.describe_missing(definition, options.node)}"
         return JobTimeoutError(text)
 
-    def _describe_missing(self, definition: Definition, node: str | None) -> str:
+    def describe_missing(self, definition: Definition, node: str | None) -> str:
         if not self._is_connected(node):
             return f"{node} is not connected"
         if self.servers(group_of(definition), node):

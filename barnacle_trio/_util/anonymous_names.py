@@ -11,11 +11,12 @@ from barnacle_trio._names import random_basename
 from barnacle_trio._platform.sockets import UNIX_FAMILY
 from .sockets import close_on_fork
 
+ANONYMOUS_PREFIX = "ANONYMOUS"
 _MAX_RESERVED_NAMES = 1000
 _reservations: dict[str, socket.socket] = {}
 
 
-def reserve_basename(prefix: str = "ANONYMOUS") -> str:
+def reserve_basename(prefix: str = ANONYMOUS_PREFIX) -> str:
     """Reserve a base name (the part before the ``@``) that no other program is using.
 
     A BEAM node keeps every node name that it has seen as an atom, forever. So each machine or

@@ -14,10 +14,11 @@ from barnacle_trio._node.erl_flags import erl_flags
 from barnacle_trio._node.options import NAME_VARIABLE, NodeOptions
 from barnacle_trio._node.setup import options_from_environment
 from barnacle_trio._strategy import SERVE_MODE, ServeMode, Strategy, strategy_label
-from barnacle_trio._util.anonymous_names import release_basename, reserve_basename
+from barnacle_trio._util.anonymous_names import ANONYMOUS_PREFIX, release_basename, reserve_basename
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.environment import read_variable
 from barnacle_trio.distribution._connections.cookie import read_cookie_variable
+from ._quiet_start import QuietStart
 from ._reachability import Reachability
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class ClientSettings:
     epmd: PortMapper | None
     connect_timeout: float
     max_message: int
+    name_prefix: str = ANONYMOUS_PREFIX
 
 
 class Session(NamedTuple):
@@ -52,12 +54,13 @@ async def open_session(settings: ClientSettings) -> AsyncIterator[Session]:
     label = strategy_label(strategy)
 
     inherited, workers_name = _read_environment()
-    options = _client_options(inherited, settings.host)
+    options = _client_options(inherited, settings)
     if workers_name is not None:
         strategy = _replace_basename(strategy, options.name.basename, workers_name.basename)
 
     # The client does not listen, so gossip() and postgres() must not announce it.
     SERVE_MODE.set(ServeMode.QUERY)
+    quiet_start = QuietStart()
 
     async with (
         barnacle_trio.open_node(
@@ -72,6 +75,7 @@ async def open_session(settings: ClientSettings) -> AsyncIterator[Session]:
     ):
         reachability = Reachability(node.name, barnacle, label, settings.connect_timeout)
         nursery.start_soon(reachability.run)
+        nursery.start_soon(quiet_start.run, barnacle, settings.connect_timeout)
         yield Session(node, reachability)
 
 
@@ -91,11 +95,12 @@ def _read_environment() -> tuple[NodeOptions, NodeName | None]:
     return options, None
 
 
-def _client_options(inherited: NodeOptions, host: str | None) -> NodeOptions:
+def _client_options(inherited: NodeOptions, settings: ClientSettings) -> NodeOptions:
     """Return the options of a hidden node that has a dynamic name and only dials."""
+    host = settings.host or inherited.name.host
     return replace(
         inherited,
-        name=NodeName(f"{reserve_basename()}@{host or inherited.name.host}"),
+        name=NodeName(f"{reserve_basename(settings.name_prefix)}@{host}"),
         # `open_node` would prefer this cookie to BARNACLE_COOKIE, which the workers do not.
         cookie=inherited.cookie if read_cookie_variable() is None else None,
         hidden=True,

@@ -21,11 +21,13 @@ from barnacle_trio._platform.processes import raise_open_file_limit
 from barnacle_trio._platform.stdout import use_utf8
 from barnacle_trio.strategies._quoting import redact
 from barnacle_trio.strategies._spec import KINDS
+from ._call import CALL_HELP, call
 from ._completion import COMPLETE_COMMAND, SCRIPTS, Shell, complete, completion_lines
 from ._console import BROKEN_PIPE, BUG, OK, configure_logging, describe_failure, run_until_signal
 from ._doctor import doctor, ping
 from ._options import Flag
 from ._run import discover, epmd, list_names, run
+from ._serve import SERVE_HELP, serve
 from ._status import page, status, watch
 
 MIN_TERMINAL_WIDTH = 20  # columns; with fewer, laying out the help text may loop forever
@@ -178,6 +180,8 @@ async def demo(*, plain: Flag = False) -> None:
 
 
 app.command(run, help_epilogue=_RUN_HELP)
+app.command(serve, help_epilogue=SERVE_HELP)
+app.command(call, help_epilogue=CALL_HELP)
 app.command(ping)
 app.command(page)
 app.command(doctor, help_epilogue=_DOCTOR_HELP)
@@ -216,11 +220,11 @@ def _run_command(arguments: Sequence[str]) -> int:
     command, bound, unparsed = app.parse_args(list(arguments))
     # The only parameter that is not parsed is `stop`, for commands that shut down gracefully.
     events = {name: trio.Event() for name in unparsed}
-    call = partial(command, *bound.args, **bound.kwargs, **events)
+    run_command = partial(command, *bound.args, **bound.kwargs, **events)
 
     if iscoroutinefunction(command):
-        return trio.run(partial(run_until_signal, call, **events))
-    call()
+        return trio.run(partial(run_until_signal, run_command, **events))
+    run_command()
     return OK
 
 

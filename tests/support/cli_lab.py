@@ -155,6 +155,14 @@ def running(*arguments, env=None, terminal=False, **options):
     return run_python(*command, kind=Running, env=env, terminal=terminal, **options)
 
 
+@asynccontextmanager
+async def serving(*arguments, **options):
+    """Run `barnacle serve` like `running`, and wait until it serves. Its ``name`` is its node's."""
+    async with running("serve", *arguments, **options) as worker:
+        worker.name = (await worker.line(" serves ")).split()[1]
+        yield worker
+
+
 async def barnacle(*arguments, env=None):
     async with running(*arguments, env=env) as program:
         await program.stdin.aclose()

@@ -2,9 +2,11 @@
 
 REAL_TIME_MODULES = (
     "tests/blocking/",
+    "tests/cli/test_call.py",
     "tests/cli/test_command_line.py",
     "tests/cli/test_doctor.py",
     "tests/cli/test_run.py",
+    "tests/cli/test_serve.py",
     "tests/cli/test_status.py",
     "tests/cluster/",
     "tests/distribution/connections/test_addresses.py",

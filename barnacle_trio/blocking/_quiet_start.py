@@ -1,0 +1,55 @@
+"""Keeps a client from logging warnings only because it has started before its workers."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+import trio
+
+if TYPE_CHECKING:
+    from barnacle_trio import Barnacle
+
+MAX_HELD_WARNINGS = 100
+
+_current: ContextVar[QuietStart | None] = ContextVar("quiet start", default=None)
+
+
+class QuietStart:
+    """Holds back the warnings about discovery and dials of tasks that the current task starts."""
+
+    def __init__(self) -> None:
+        self._is_over = False
+        self._held: deque[logging.LogRecord] = deque(maxlen=MAX_HELD_WARNINGS)
+        _current.set(self)
+
+    async def run(self, barnacle: Barnacle, timeout: float) -> None:  # noqa: ASYNC109 - no cancellation
+        """Wait for a connection. Then log the warnings, unless their causes have gone away."""
+        with trio.move_on_after(timeout) as scope:
+            await barnacle.nodes.wait_value(bool)
+
+        self._is_over = True
+        status = barnacle.status()
+        errors = [status.last_error, *(peer.last_error for peer in status.peers.values())]
+        if scope.cancelled_caught or any(errors):
+            for record in self._held:
+                logging.getLogger(record.name).handle(record)
+        self._held.clear()
+
+    def hold(self, record: logging.LogRecord) -> bool:
+        """Hold a record back if it is an early warning, and return whether it was."""
+        if self._is_over or record.levelno != logging.WARNING:
+            return False
+        self._held.append(record)
+        return True
+
+
+def _may_log_now(record: logging.LogRecord) -> bool:
+    quiet_start = _current.get()
+    return quiet_start is None or not quiet_start.hold(record)
+
+
+logging.getLogger("barnacle_trio.barnacle").addFilter(_may_log_now)
+logging.getLogger("barnacle_trio.dials").addFilter(_may_log_now)

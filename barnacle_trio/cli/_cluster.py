@@ -1,0 +1,53 @@
+"""Connects a short-lived command to the nodes of a cluster, in the way of a blocking client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from barnacle_trio import FixedPort, Node, NodeName, epmd, local_epmd
+from barnacle_trio._node.open import MAX_MESSAGE
+from barnacle_trio.blocking import ClusterUnreachable
+from barnacle_trio.blocking._session import ClientSettings, open_session
+from barnacle_trio.strategies._spec import parse_words, strategy_words
+from ._console import CommandError
+from ._options import COMMAND_PREFIX, ConnectOptions, choose_local_host
+
+# Seconds. Strategies that listen for heartbeats need about 5 for their first result.
+DISCOVERY_TIMEOUT = 10.0
+# Seconds to wait if the nodes are known, or only the local port mapper has to be asked.
+DIAL_TIMEOUT = 5.0
+
+
+@asynccontextmanager
+async def open_cluster(
+    peer: NodeName | None, connection: ConnectOptions, *, connect_timeout: float | None = None
+) -> AsyncIterator[Node]:
+    """Yield a hidden node as soon as it has a connection. Other dials may still be in flight.
+
+    It connects to ``peer``, or else to the nodes from ``BARNACLE_STRATEGY`` or `local_epmd`.
+    """
+    if peer is not None:
+        strategy, default_timeout = epmd([peer]), DIAL_TIMEOUT
+    elif strategy_words(()):
+        strategy, default_timeout = parse_words(()), DISCOVERY_TIMEOUT
+    else:
+        strategy, default_timeout = local_epmd(), DIAL_TIMEOUT
+
+    settings = ClientSettings(
+        strategy=strategy,
+        cookie=await connection.cookie.find(required=True),
+        host=None if peer is None else await choose_local_host(peer.host),
+        tls=connection.tls.options(),
+        epmd=None if connection.fixed_port is None else FixedPort(connection.fixed_port),
+        connect_timeout=connect_timeout or default_timeout,
+        max_message=MAX_MESSAGE,
+        name_prefix=COMMAND_PREFIX,
+    )
+    async with open_session(settings) as session:
+        try:
+            await session.reachability.wait_for_connection()
+        except ClusterUnreachable as error:
+            message = str(error).replace("as host=", "in --node or BARNACLE_NAME")
+            raise CommandError(message) from error
+        yield session.node

@@ -1,0 +1,110 @@
+"""Functions for the tests of `barnacle serve` and `barnacle call`."""
+
+import asyncio
+import os
+import re
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from barnacle_trio import remote
+
+
+@dataclass
+class Order:
+    item: str
+    price: Decimal
+    due: date
+
+
+@dataclass
+class Point:
+    x: int
+    y: float = 0.0
+
+
+@remote
+def echo(*args: Any, **kwargs: Any) -> Any:
+    return {"args": list(args), "kwargs": kwargs}
+
+
+@remote
+def move(point: Point, *, by: int = 1) -> Point:
+    return Point(point.x + by, point.y)
+
+
+@remote
+def order() -> tuple[Order, bytes]:
+    return Order("fig", Decimal("1.50"), date(2030, 1, 2)), b"\xff\x00"
+
+
+@remote
+def fail() -> None:
+    raise KeyError("no such \x1b[2J thing")
+
+
+@remote
+def count(up_to: int) -> Iterator[int]:
+    yield from range(up_to)
+    if up_to == 2:
+        raise ValueError("two is unlucky")
+
+
+def _wait_for_file(path: str) -> int:
+    print(f"waiting in {os.getpid()}", flush=True)
+    while not Path(path).exists():
+        time.sleep(0.01)
+    return os.getpid()
+
+
+@remote
+def wait_in_thread(path: str) -> int:
+    return _wait_for_file(path)
+
+
+@remote
+def wait_in_stream(path: str) -> Iterator[int]:
+    yield _wait_for_file(path)
+
+
+@remote(in_process=True)
+def wait_in_process(path: str) -> int:
+    return _wait_for_file(path)
+
+
+@remote
+async def block_loop(path: str) -> int:
+    return _wait_for_file(path)
+
+
+@remote
+async def sleep_on_trio() -> None:
+    print("sleeping")
+    try:
+        await trio.sleep_forever()
+    finally:
+        print("cancelled")
+
+
+@remote
+async def loop_name() -> str:
+    await asyncio.sleep(0)
+    return type(asyncio.current_task()).__name__
+
+
+@remote
+def leave_thread_behind() -> None:
+    threading.Thread(target=threading.Event().wait, daemon=False).start()
+
+
+@remote
+def hold_interpreter_lock(path: str) -> None:
+    _wait_for_file(path)
+    re.match("(a+)+$", "a" * 99 + "b")

@@ -1,0 +1,492 @@
+"""`barnacle serve`, as a real process that gets real signals."""
+
+import os
+import re
+import signal
+import sys
+from contextlib import asynccontextmanager
+from textwrap import dedent
+
+import psutil
+import pytest
+import trio
+
+from barnacle_trio import (
+    ConfigurationError,
+    FixedPort,
+    NodeName,
+    NodeOptions,
+    ProcessDown,
+    RemoteError,
+    local_epmd,
+    open_barnacle,
+    open_node,
+)
+from barnacle_trio.cli._modules import load_functions
+from tests.blocking.programs import require_modules
+from tests.cli import served
+from tests.support.beam import COOKIE, unique
+from tests.support.cli_lab import (
+    assert_fails,
+    barnacle,
+    command,
+    environ,
+    running,
+    serving,
+    tls_flags,
+)
+from tests.support.page_client import ask
+from tests.support.platforms import needs_posix, posix_signal
+from tests.support.process import STOP_SIGNAL, run_program, send_signal, until, until_gone
+from tests.support.programs import require_hosts
+from tests.support.tls_lab import Lab
+
+MODULE = served.__name__
+TOKEN = "t" * 32
+LOOPS = ["trio", "asyncio"]
+
+
+@pytest.fixture
+async def caller():
+    async with open_node(unique("caller"), cookie=COOKIE, hidden=True) as node:
+        yield node
+
+
+@pytest.fixture
+def gate(tmp_path):
+    """The file that the functions of `served` wait for."""
+    return tmp_path / "gate"
+
+
+@asynccontextmanager
+async def call_in_flight(caller, worker, function, gate):
+    """Start a call that waits for ``gate``. Its result or error ends up in the yielded list."""
+    outcome = []
+
+    async def call():
+        try:
+            outcome.append(await caller.run(function.options(node=worker.name), str(gate)))
+        except (ProcessDown, RemoteError) as error:
+            outcome.append(error)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call)
+        worker.busy_pid = int((await worker.line("waiting in")).split()[-1])
+        yield outcome
+
+
+async def until_workers(node, function, names):
+    async def are_listed():
+        return await node.workers(function) == sorted(names)
+
+    await until(are_listed)
+
+
+# Which functions are served
+
+
+@pytest.fixture
+def write_modules(tmp_path, monkeypatch):
+    """A function that writes importable modules, which all know `remote`."""
+    monkeypatch.syspath_prepend(tmp_path)
+    names = []
+
+    def write(**sources):
+        for name, source in sources.items():
+            names.append(name)
+            source = f"from barnacle_trio import remote\n{dedent(source)}"
+            (tmp_path / f"{name}.py").write_text(source)
+
+    yield write
+    for name in names:
+        sys.modules.pop(name, None)
+
+
+API = """
+    @remote
+    def embed(): return "declaration"
+    @remote(name="renamed")
+    def rank(): return "rank"
+    quick_rank = rank.options(timeout=1)
+"""
+WORKER = """
+    import api
+    from api import embed, rank
+    model = embed.implement(lambda: "model")
+    @remote
+    def own(): return "own"
+
+    class Lazy:
+        @property
+        def __class__(self): raise RuntimeError("outside of a request")
+    request = Lazy()
+"""
+
+
+@pytest.mark.parametrize(
+    ("targets", "expected"),
+    [
+        (["api"], {"embed": "declaration", "renamed": "rank"}),
+        (["worker"], {"embed": "model", "own": "own"}),
+        (["api", "worker"], {"embed": "model", "own": "own", "renamed": "rank"}),
+        (["worker", "api", "api"], {"embed": "model", "own": "own", "renamed": "rank"}),
+        (["worker:rank", "worker:model"], {"embed": "model", "renamed": "rank"}),
+    ],
+)
+def test_chosen_functions(write_modules, targets, expected):
+    write_modules(api=API, worker=WORKER)
+    functions = load_functions(targets)
+    assert [(function.name, function()) for function in functions] == sorted(expected.items())
+
+
+def test_decorator_above_remote_is_kept(write_modules):
+    require_modules("wrapt")
+    write_modules(
+        app="""
+        import wrapt
+        @remote
+        def bare(): return "secret"
+        checked = wrapt.decorator(lambda function, _, args, kwargs: "denied")(bare)
+        """
+    )
+    assert [function() for function in load_functions(["app"])] == ["denied"]
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "message"),
+    [
+        ("", "app", "app defines no remote functions: decorate"),
+        ("from api import embed", "app", "as in app:embed"),
+        ("from api import embed\ndef plain(): ...", "app:plain", r"\(it has: embed\)"),
+        ("", "app_typo.tasks", "there is no module"),
+        ("from api import *\na = embed.implement(int)\nb = embed.implement(str)", "app", "several"),
+    ],
+)
+def test_unusable_module(write_modules, source, target, message):
+    write_modules(api=API, app=source)
+    with pytest.raises(ConfigurationError, match=message):
+        load_functions([target])
+
+
+@pytest.mark.parametrize("line", ["import missing_dependency", "raise SystemExit(0)", "def ("])
+async def test_import_error_shows_the_users_traceback(write_modules, tmp_path, line):
+    write_modules(app=line)
+    async with running("serve", "app", cwd=tmp_path) as worker:
+        result = await worker.end(None)
+    assert result.code == 1
+    assert re.findall(r'File "(.*)"', result.err) == [str(tmp_path / "app.py")]
+    assert result.err.splitlines()[-1].startswith("barnacle: cannot import app: ")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["app/tasks.py"], "write app.tasks"),
+        (["app:"], "expected MODULE or MODULE:FUNCTION"),
+        # These are refused before the module is imported, or found to be missing.
+        (["app", "--grace", "inf"], "--grace must be a finite number"),
+        (["app", "--max-concurrent", "4"], "FUNCTION=N"),
+        (["app", "--max-concurrent", "f=0"], "FUNCTION=N"),
+        (["app", "--strategy", "nonsense"], "nonsense"),
+        (["app", "--name", "no_host"], "no_host"),
+        (["app", "--page", "4370"], "HOST:PORT"),
+        (["app", "--page", "example.org:80"], "an IP address"),
+        (["app", "--page", "0.0.0.0:4370"], "set BARNACLE_PAGE_TOKEN"),
+        ([MODULE, "--max-concurrent", "typo=2"], "which is not served"),
+    ],
+)
+async def test_bad_arguments(arguments, message):
+    assert_fails(await barnacle("serve", *arguments), 2, message)
+
+
+# The node and its options
+
+
+async def test_workers_get_unique_names_and_find_local_nodes():
+    async with (
+        open_node(unique("peer"), cookie=COOKIE) as peer,
+        serving(f"{MODULE}:move", f"{MODULE}:count") as first,
+        serving(f"{MODULE}:move") as second,
+    ):
+        assert first.lines[0].endswith(f" serves count, move (pid {first.process.pid})")
+        assert first.name.endswith("@127.0.0.1")
+        assert first.name != second.name
+        await until_workers(peer, served.move, [first.name, second.name])
+        assert await peer.run(served.move, served.Point(1)) == served.Point(2)
+
+
+async def test_environment_sets_name_and_strategy():
+    name = unique("named")
+    async with (
+        open_node(unique("listed"), cookie=COOKIE) as listed,
+        open_node(unique("other"), cookie=COOKIE) as other,
+    ):
+        env = environ(BARNACLE_NAME=name, BARNACLE_STRATEGY=f"epmd:{listed.name}")
+        async with serving(MODULE, env=env):
+            await listed.nodes.wait_value(frozenset({name}))
+            assert not other.nodes.value
+
+
+async def test_tls_and_fixed_port(tmp_path, port):
+    tls = Lab(tmp_path).options()
+    dials_only = NodeOptions(name=NodeName(unique("caller")), listens=False)
+    async with (
+        serving(MODULE, "--fixed-port", port, *tls_flags(tls)) as worker,
+        open_node(dials_only, cookie=COOKIE, tls=tls, epmd=FixedPort(port)) as node,
+    ):
+        point = await node.run(served.move.options(node=worker.name), served.Point(1))
+        result = await worker.end()
+    assert (point.x, result.code, result.err) == (2, 0, "")
+
+
+async def test_async_functions_run_on_asyncio(caller):
+    async with serving(MODULE, "--loop", "asyncio") as worker:
+        assert await caller.run(served.loop_name.options(node=worker.name)) == "Task"
+
+
+async def test_max_concurrent(caller, gate):
+    async with (
+        serving(MODULE, "--max-concurrent", "wait_in_thread=2") as worker,
+        call_in_flight(caller, worker, served.wait_in_thread, gate),
+        call_in_flight(caller, worker, served.wait_in_thread, gate),
+    ):
+        gate.touch()
+
+
+async def test_errors_are_logged_with_tracebacks(caller):
+    async with serving(MODULE) as worker:
+        with pytest.raises(RemoteError):
+            await caller.run(served.fail.options(node=worker.name))
+        await worker.wait(lambda: "raise KeyError" in worker.err)
+
+
+async def test_module_may_configure_logging(write_modules, tmp_path):
+    write_modules(
+        app="""
+        import logging
+        logging.basicConfig(format="mine: %(message)s", level="INFO")
+        @remote
+        def nothing(): ...
+        """
+    )
+    async with serving("app", cwd=tmp_path) as worker:
+        result = await worker.end()
+    assert "is leaving" in result.err
+    assert all(line.startswith("mine: ") for line in result.err.splitlines())
+
+
+# The page
+
+
+async def test_page_metrics_and_readiness(caller, gate):
+    env = environ(BARNACLE_PAGE_TOKEN=TOKEN)
+    probe = {"Host": "pod.example.org"}
+    async with serving(MODULE, "--page", "127.0.0.1:0", env=env) as worker:
+        port = int((await worker.line("the page is at")).rpartition(":")[2])
+        ready = await ask(port, "/ready", headers=probe)
+        assert (ready.status, ready.text) == (200, "Ready.\n")
+        assert (await ask(port, "/metrics")).status == 401
+        assert (await ask(port, "/metrics", headers=probe)).status == 403
+        metrics = await ask(port, "/metrics", headers={"Authorization": f"Bearer {TOKEN}"})
+        assert "barnacle_peers" in metrics.text
+
+        async with call_in_flight(caller, worker, served.wait_in_thread, gate):
+            send_signal(worker.process, STOP_SIGNAL)
+            await worker.line("leaving")
+            assert (await ask(port, "/ready", headers=probe)).status == 503
+            gate.touch()
+        result = await worker.end(None)
+    assert TOKEN not in result.out + result.err
+
+
+async def test_short_token_is_refused():
+    env = environ(BARNACLE_PAGE_TOKEN="hunter2")
+    result = await barnacle("serve", "app", "--page", "localhost:0", env=env)
+    assert_fails(result, 2, "BARNACLE_PAGE_TOKEN", "32 characters")
+    assert "hunter2" not in result.err
+
+
+# Shutting down
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("number", [posix_signal("SIGTERM"), signal.SIGINT])
+async def test_signal_lets_the_running_call_finish(caller, gate, loop, number):
+    async with serving(MODULE, "--loop", loop, "--grace", 60) as worker:
+        async with call_in_flight(caller, worker, served.wait_in_thread, gate) as outcome:
+            send_signal(worker.process, number)
+            await worker.line("leaving")
+            await until_workers(caller, served.wait_in_thread, [])
+            gate.touch()
+        result = await worker.end(None)
+    assert outcome == [worker.process.pid]
+    assert (result.code, result.err) == (0, "")
+    assert result.out.endswith("left\n")
+
+
+@pytest.mark.slow
+@needs_posix("signals for all processes of a service")
+@pytest.mark.parametrize(("loop", "number"), [("trio", signal.SIGINT), ("asyncio", signal.SIGTERM)])
+async def test_call_in_process_survives_a_signal_to_all_processes(caller, gate, loop, number):
+    async with serving(MODULE, "--loop", loop, "--grace", 60) as worker:
+        async with call_in_flight(caller, worker, served.wait_in_process, gate) as outcome:
+            children = [child.pid for child in psutil.Process(worker.process.pid).children()]
+            for pid in (worker.process.pid, *children):
+                os.kill(pid, number)
+            await worker.line("leaving")
+            gate.touch()
+        result = await worker.end(None)
+    assert outcome == [worker.busy_pid]
+    assert worker.busy_pid in children
+    assert (result.code, result.err) == (0, "")
+    await until_gone(*children)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("function", [served.wait_in_thread, served.block_loop], ids=repr)
+async def test_stuck_function_is_named_and_left_behind(caller, gate, loop, function):
+    async with (
+        serving(MODULE, "--loop", loop, "--grace", 0.1) as worker,
+        call_in_flight(caller, worker, function, gate) as outcome,
+    ):
+        result = await worker.end()
+    assert isinstance(outcome[0], (ProcessDown, RemoteError))
+    assert result.code == 1
+    assert re.search(f"exiting by force.*{function.name}", result.err)
+
+
+@pytest.mark.slow
+async def test_stuck_stream_is_named(caller, gate):
+    async with (
+        serving(MODULE, "--grace", 0.1) as worker,
+        caller.stream(served.wait_in_stream.options(node=worker.name), str(gate)),
+    ):
+        await worker.line("waiting in")
+        result = await worker.end()
+    assert result.code == 1
+    assert re.search("exiting by force.*wait_in_stream", result.err)
+
+
+@pytest.mark.slow
+async def test_stuck_process_is_killed(caller, gate):
+    async with (
+        serving(MODULE, "--grace", 0.1) as worker,
+        call_in_flight(caller, worker, served.wait_in_process, gate),
+    ):
+        result = await worker.end()
+    assert result.code == 0
+    assert "wait_in_process" in result.err
+    await until_gone(worker.busy_pid)
+
+
+@pytest.mark.slow
+async def test_thread_of_the_program_cannot_delay_the_exit(caller):
+    async with serving(MODULE, "--grace", 0) as worker:
+        await caller.run(served.leave_thread_behind.options(node=worker.name))
+        result = await worker.end()
+    assert result.code == 1
+    assert "a thread or an exit handler" in result.err
+
+
+@pytest.mark.slow
+async def test_exits_although_a_function_holds_the_interpreter_lock(caller, gate):
+    async with (
+        serving(MODULE, "--grace", 1) as worker,
+        call_in_flight(caller, worker, served.hold_interpreter_lock, gate),
+    ):
+        send_signal(worker.process, STOP_SIGNAL)
+        await worker.line("leaving")
+        gate.touch()
+        result = await worker.end(None)
+    assert result.code == 1
+    assert "in hold_interpreter_lock" in result.err
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+async def test_second_signal_ends_the_process(caller, gate, loop):
+    async with (
+        serving(MODULE, "--loop", loop, "--grace", 600) as worker,
+        call_in_flight(caller, worker, served.wait_in_thread, gate),
+    ):
+        send_signal(worker.process, STOP_SIGNAL)
+        await worker.line("leaving")
+        assert (await worker.end(signal.SIGINT)).code == 130
+
+
+async def test_drains_although_its_output_is_closed(caller, gate):
+    async with serving(MODULE, "--grace", 60) as worker:
+        async with call_in_flight(caller, worker, served.wait_in_thread, gate) as outcome:
+            await worker.process.stdout.aclose()
+            send_signal(worker.process, STOP_SIGNAL)
+            await until_workers(caller, served.wait_in_thread, [])
+            gate.touch()
+        assert (await worker.end(None)).code == 0
+    assert outcome == [worker.process.pid]
+
+
+async def test_signal_while_waiting_for_the_name(caller, gate):
+    async with (
+        serving(MODULE, "--grace", 600) as old,
+        call_in_flight(caller, old, served.wait_in_thread, gate),
+    ):
+        send_signal(old.process, STOP_SIGNAL)
+        await until_workers(caller, served.wait_in_thread, [])
+        async with running("serve", MODULE, "--name", old.name, "--grace", 600, "-v") as new:
+            await new.wait(lambda: "waiting" in new.err)
+            result = await new.end()
+        gate.touch()
+    assert (result.code, result.out) == (0, "")
+
+
+@pytest.mark.slow
+async def test_rolling_restart_loses_no_call():
+    results = []
+
+    async def call_repeatedly():
+        while True:
+            results.append(await node.run(served.move, served.Point(0)))
+
+    async with (
+        open_node(unique("web"), cookie=COOKIE) as node,
+        open_barnacle(local_epmd(), node),
+        trio.open_nursery() as nursery,
+        serving(MODULE) as old,
+    ):
+        for _ in range(8):
+            nursery.start_soon(call_repeatedly)
+        await until(lambda: len(results) > 50)
+        async with serving(MODULE):
+            assert (await old.end()).code == 0
+            results.clear()
+            await until(lambda: len(results) > 50)
+            nursery.cancel_scope.cancel()
+
+
+def as_process_1(*arguments, **options):
+    require_hosts()
+    namespace = ("unshare", "--pid", "--kill-child")
+    return run_program(*namespace, *command("serve", *arguments), env=environ(), **options)
+
+
+@pytest.mark.needs_hosts
+@pytest.mark.parametrize("function", [served.wait_in_thread, served.wait_in_process], ids=repr)
+async def test_drains_as_process_1(caller, gate, function):
+    async with as_process_1(MODULE, "--grace", 60) as worker:
+        worker.name = (await worker.line("(pid 1)")).split()[1]
+        [process_1] = psutil.Process(worker.process.pid).children()
+        async with call_in_flight(caller, worker, function, gate) as outcome:
+            process_1.terminate()
+            await worker.line("leaving")
+            gate.touch()
+        result = await worker.end(None)
+    assert (outcome, result.code, result.err) == ([worker.busy_pid], 0, "")
+
+
+@pytest.mark.needs_hosts
+async def test_process_1_can_be_stopped_while_it_imports(write_modules, tmp_path):
+    write_modules(model="import time\nprint('loading')\ntime.sleep(600)")
+    async with as_process_1("model", cwd=tmp_path) as worker:
+        await worker.line("loading")
+        psutil.Process(worker.process.pid).children()[0].terminate()
+        assert (await worker.end(None)).code == 128 + signal.SIGTERM
