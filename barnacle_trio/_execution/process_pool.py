@@ -18,6 +18,7 @@ import trio
 
 from barnacle_trio._platform.processes import usable_cores
 from . import worker_main
+from .django_advice import add_django_advice
 from .limit import CapacityLimit
 from .log_forwarding import LogReceiver, open_log_receiver
 
@@ -57,9 +58,13 @@ class WorkerProcess:
         Raises:
           trio_parallel.BrokenWorkerError: the process died.
         """
-        return await self._context.run_sync(
-            function, *args, kill_on_cancel=True, limiter=nullcontext()
-        )
+        try:
+            return await self._context.run_sync(
+                function, *args, kill_on_cancel=True, limiter=nullcontext()
+            )
+        except Exception as error:  # For example, the function's module cannot be imported.
+            add_django_advice(error)
+            raise
 
 
 class ProcessPool:

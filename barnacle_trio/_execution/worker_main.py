@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from barnacle_trio._platform.processes import after_fork_in_child, keep_pipes_from_children
 from barnacle_trio._util.task_context import detach_decimal_context
+from .django_advice import add_django_advice
 from .item_buffer import ITEM_OVERHEAD_BYTES, MAX_BUFFER_BYTES, check_yields_items
 from .pickling import PickledFailure, picklable_or_repr
 
@@ -188,6 +189,7 @@ def call(function: Callable[..., Any], args: Sequence[Any]) -> Any:
     try:
         return context.run(function, *args)
     except BaseException as error:  # noqa: ASYNC103 - it fails only this call
+        add_django_advice(error)
         return PickledFailure.capture(error)  # noqa: ASYNC104 - see above
 
 

@@ -6,6 +6,7 @@ import math
 import weakref
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
@@ -21,7 +22,7 @@ from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
 from ._loop import LoopPerProcess
 from ._operation import CallerIterator, Loop, Operation, iterate_blocking, run_blocking
-from ._session import ClientSettings, Session
+from ._session import ClientSettings, Session, open_session
 
 if TYPE_CHECKING:
     from barnacle_trio import Atom, Job, Strategy, TlsOptions
@@ -62,7 +63,7 @@ class Client:
 
     Raises:
       ConfigurationError: an argument is invalid. Errors in the environment, the cookie and the
-        certificates are raised by the calls instead.
+        certificates are raised by the calls instead, which also refuse gevent and eventlet.
     """
 
     def __init__(
@@ -84,17 +85,16 @@ class Client:
             )
         check_seconds("connect_timeout", connect_timeout)
 
-        self._loops = LoopPerProcess(
-            ClientSettings(
-                strategy=strategy,
-                cookie=cookie,
-                host=host,
-                tls=tls,
-                epmd=epmd,
-                connect_timeout=connect_timeout,
-                max_message=max_message,
-            )
+        settings = ClientSettings(
+            strategy=strategy,
+            cookie=cookie,
+            host=host,
+            tls=tls,
+            epmd=epmd,
+            connect_timeout=connect_timeout,
+            max_message=max_message,
         )
+        self._loops = LoopPerProcess(partial(open_session, settings))
         # At exit, the program's own handlers may still make calls, so `_loop` stops the loop later.
         weakref.finalize(self, self._loops.stop).atexit = False
 

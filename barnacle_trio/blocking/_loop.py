@@ -7,8 +7,9 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context, copy_context
+from typing import TypeAlias
 
 import trio
 
@@ -16,7 +17,10 @@ from barnacle_trio._errors import NodeCrashed, copy_exception
 from barnacle_trio._jobs.slots import current_job
 from barnacle_trio._node.serving_node import serving_node
 from barnacle_trio._util.task_context import held_locks, is_serving_peer
-from ._session import ClientSettings, Session, open_session
+from ._hosts import check_host, check_not_finalizing
+from ._session import Session
+
+OpenSession: TypeAlias = Callable[[], AbstractAsyncContextManager[Session]]
 
 # Seconds after which a waiting thread wakes up. On Windows, Ctrl-C does not interrupt the wait for
 # a lock, and neither does `_thread.interrupt_main`, which IDEs and notebooks use.
@@ -38,8 +42,8 @@ _fork = threading.local()
 class LoopThread:
     """A thread that runs one `Session`. All methods are for use by other threads."""
 
-    def __init__(self, settings: ClientSettings) -> None:
-        self._settings = settings
+    def __init__(self, open_session: OpenSession) -> None:
+        self._open_session = open_session
         self._pid = os.getpid()
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
@@ -70,6 +74,7 @@ class LoopThread:
 
     def check_caller(self) -> None:
         """Raise `RuntimeError` if the current thread would wait for this loop forever."""
+        check_not_finalizing()
         if self.is_inherited:
             raise RuntimeError(
                 "this call was started before the process forked, and belongs to the parent: "
@@ -160,7 +165,7 @@ class LoopThread:
             return
 
         with self._scope:
-            async with open_session(self._settings) as session, trio.open_nursery() as nursery:
+            async with self._open_session() as session, trio.open_nursery() as nursery:
                 self._session = session
                 self._nursery = nursery
                 self._is_ready.set()
@@ -173,9 +178,9 @@ class LoopThread:
 class LoopPerProcess:
     """Starts a `LoopThread` at the first use in each process, and again if that loop has failed."""
 
-    def __init__(self, settings: ClientSettings) -> None:
+    def __init__(self, open_session: OpenSession) -> None:
         self.is_closed = False
-        self._settings = settings
+        self._open_session = open_session
 
         # Both are keyed by process ID, because some servers fork without running Python's hooks. So
         # a child never touches the loop of its parent, or a lock that was held during the fork.
@@ -191,7 +196,9 @@ class LoopPerProcess:
 
             loop = self._loops.get(pid)
             if loop is None or loop.has_ended:
-                loop = LoopThread(self._settings)
+                check_not_finalizing()
+                check_host()
+                loop = LoopThread(self._open_session)
                 try:
                     loop.start()
                     self._loops[pid] = loop

@@ -18,6 +18,7 @@ from barnacle_trio._errors import (
 )
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import describe_loss, describe_peer_error, one_line
+from barnacle_trio._util.sockets import is_local
 
 if TYPE_CHECKING:
     from barnacle_trio import Barnacle, PeerStatus
@@ -167,6 +168,11 @@ class Reachability:
                 "If no port mapper answers at a host, no node is running there. Start a worker, "
                 "which also starts the port mapper."
             )
+        if any(_listens_elsewhere(name, peer) for name, peer in status.peers.items()):
+            lines.append(
+                "If the workers on this machine have its network address in their names, they "
+                "listen only there. Pass that address as host=."
+            )
         if any(NodeName(name).basename == self._local.basename for name in status.peers):
             lines.append(
                 "The strategy does not know the part of the workers' names before the '@'. Pass "
@@ -181,9 +187,18 @@ class Reachability:
 
 def _lacks_port_mapper(error: Exception | None) -> bool:
     """Return whether a host was reached, but nothing listens on the port of its port mapper."""
-    return "no port mapper answers" in str(error) and any(
-        isinstance(cause, ConnectionRefusedError) for cause in exception_chain(error)
-    )
+    return "no port mapper answers" in str(error) and _is_connection_refused(error)
+
+
+def _listens_elsewhere(name: str, peer: PeerStatus) -> bool:
+    """Return whether a peer is registered on this machine, but does not listen on loopback."""
+    error = peer.last_error
+    is_port_closed = _is_connection_refused(error) and not _lacks_port_mapper(error)
+    return is_port_closed and is_local(NodeName(name).host)
+
+
+def _is_connection_refused(error: Exception | None) -> bool:
+    return any(isinstance(cause, ConnectionRefusedError) for cause in exception_chain(error))
 
 
 def _is_refused(peer: PeerStatus) -> bool:

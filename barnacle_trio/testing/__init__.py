@@ -5,6 +5,7 @@ event recorder also work on asyncio.
 """
 
 from barnacle_trio._util import exports as _exports
+from ._client import open_client
 from ._fakes import HANG, FakePeer, FakeTransport, ScriptedStrategy, check_strategy, check_transport
 from ._memory import EventRecorder, MemoryNetwork, open_memory_nodes
 
@@ -17,6 +18,7 @@ __all__ = [
     "ScriptedStrategy",
     "check_strategy",
     "check_transport",
+    "open_client",
     "open_memory_nodes",
 ]
 

@@ -1,5 +1,6 @@
 """How a client finds the cluster, heals, and explains that it cannot connect."""
 
+import logging
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +23,7 @@ from barnacle_trio._strategy import SERVE_MODE, ServeMode
 from tests.blocking.programs import client_threads, wait_until
 from tests.blocking.worker import COOKIE, count, double, hang, worker_pid
 from tests.support.beam import unique
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.ports import EPMD_PORT
 from tests.support.tls_lab import Lab
 
@@ -102,6 +104,47 @@ def test_explanation_is_bounded():
 
 def test_explains_missing_basename():
     assert "basename=" in explanation(same_basename)
+
+
+@needs_loopback_addresses
+def test_explains_worker_on_another_address(start_worker):
+    # Like a network address, 127.0.0.2 is not the one that the client dials by default.
+    start_worker(unique("worker").replace("127.0.0.1", "127.0.0.2"))
+    assert "Pass that address as host=" in explanation(local_epmd())
+    with blocking.Client(local_epmd(), cookie=COOKIE, host="127.0.0.2") as client:
+        assert client.run(double, 1) == 2
+
+
+def logged_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize("is_listed", [False, True], ids=["local_epmd", "epmd"])
+def test_client_that_starts_before_its_worker_is_quiet(start_worker, caplog, is_listed):
+    name = unique("late")
+    strategy = epmd([name]) if is_listed else local_epmd()
+    with blocking.Client(strategy, cookie=COOKIE, connect_timeout=600) as client:
+        with pytest.raises(blocking.ClusterUnreachable, match="Start a worker"):
+            client.run(double.options(timeout=0.5), 1)
+        start_worker(name)
+        assert client.run(double, 1) == 2
+    assert not [text for text in logged_warnings(caplog) if text.startswith("[client]")]
+
+
+def test_client_warns_after_connect_timeout(caplog):
+    with blocking.Client(local_epmd(), cookie=COOKIE, connect_timeout=0.5) as client:
+        with pytest.raises(blocking.ClusterUnreachable):
+            client.run(double, 1)
+        wait_until(lambda: any("discovery failed" in text for text in logged_warnings(caplog)))
+
+
+def test_connected_client_warns_of_a_missing_node(worker, caplog):
+    missing = unique("missing")
+    with blocking.Client(
+        epmd([missing, worker.name]), cookie=COOKIE, connect_timeout=600
+    ) as client:
+        assert client.run(double, 1) == 2
+        wait_until(lambda: any(missing in text for text in logged_warnings(caplog)))
 
 
 def test_all_methods_explain():

@@ -1,15 +1,21 @@
-"""The client inside real gunicorn servers and a real Jupyter kernel."""
+"""The client inside real web servers, under gevent and eventlet, and in a real Jupyter kernel."""
 
 import json
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection
+from pathlib import Path
 
+import psutil
 import pytest
+import trio
 
 from tests.blocking.programs import require_modules
-from tests.support.process import WAIT_TIMEOUT
+from tests.support.page_client import ask
+from tests.support.process import ROOT, WAIT_TIMEOUT, run_program
+from tests.support.programs import require_program, skip_unless_ci
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +53,76 @@ def test_gunicorn(worker, start_python, client_env, port, tmp_path, framework, f
     assert [reply["result"] for reply in replies] == list(range(0, 80, 2))
     assert len({reply["pid"] for reply in replies}) > 2
     assert "Traceback" not in output
+
+
+@pytest.fixture
+def uwsgi():
+    """Debian's uWSGI, which embeds the system's Python and has threads disabled by default."""
+    path = require_program("uwsgi_python3")
+    if not Path(path).with_name(f"uwsgi_python3{sys.version_info.minor}").exists():
+        skip_unless_ci("uWSGI was built for another version of Python")
+    return path
+
+
+@pytest.mark.parametrize(
+    ("flags", "warm", "advice"),
+    [
+        ((), "", "--enable-threads"),
+        (("--enable-threads",), "1", "--lazy-apps"),
+        (("--enable-threads",), "", None),
+        (("--enable-threads", "--lazy-apps"), "1", None),
+    ],
+    ids=["no threads", "call before fork", "threads", "lazy apps"],
+)
+async def test_uwsgi(uwsgi, worker, client_env, port, flags, warm, advice):
+    command = (uwsgi, "--master", "--http-socket", f"127.0.0.1:{port}", "--die-on-term", *flags)
+    async with run_program(
+        *command,
+        *("--module", "tests.blocking.wsgi_app"),
+        PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path]),
+        WARM=warm,
+    ) as server:
+        await server.wait(lambda: "spawned uWSGI worker" in server.err)
+        processes = psutil.Process(server.process.pid).children()
+        try:
+            if advice is None:
+                assert (await ask(port)).text == "42"
+                assert "Run uWSGI with" not in server.err
+            else:  # The request itself may fail or hang, which is what the warning is about.
+                async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+                    await stream.send_all(b"GET / HTTP/1.0\r\n\r\n")
+                    await server.wait(lambda: f"Run uWSGI with {advice}" in server.err)
+        finally:
+            await server.kill()
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+
+
+@pytest.mark.parametrize(
+    ("library", "patch"),
+    [
+        ("gevent", "import gevent.monkey; gevent.monkey.patch_all()"),
+        ("eventlet", "import eventlet; eventlet.monkey_patch()"),
+    ],
+)
+@pytest.mark.parametrize("is_patched_first", [True, False])
+def test_green_threads_are_refused(start_python, client_env, library, patch, is_patched_first):
+    require_modules(library)
+    steps = [patch, "from barnacle_trio import blocking; from tests.blocking.worker import double"]
+    if not is_patched_first:  # as with `gunicorn --preload`
+        steps.reverse()
+    program = start_python("-c", "\n".join([*steps, "blocking.Client().run(double, 1)"]))
+    program.wait_for(f"ConfigurationError: blocking.Client does not support {library}")
+
+
+def test_gevent_without_patches(worker, start_python, client_env):
+    require_modules("gevent")
+    source = """import gevent.monkey
+from barnacle_trio import blocking
+from tests.blocking.worker import double
+print(blocking.Client(connect_timeout=30).run(double, 21))"""
+    assert start_python("-c", source).finish() == ["42"]
 
 
 def test_notebook(worker, start_python, client_env, tmp_path):

@@ -284,3 +284,17 @@ if __name__ == "__main__":
         print(pool.map(work, range(4)), work(4))
 """)
     assert start_python(tmp_path / "pool.py").finish() == ["[0, 2, 4, 6] 8"]
+
+
+@pytest.mark.parametrize("earlier", ["", "client.run(double, 1)"], ids=["unused", "used"])
+def test_call_from_a_finalizer_at_exit_raises(worker, start_script, earlier):
+    program = start_script(f"""
+class Buffer:
+    def __init__(self):
+        self.flush = lambda client=client, function=double: client.run(function, 1)
+    def __del__(self):
+        self.flush()
+buffer = Buffer()
+{earlier}
+""")
+    assert any("called while Python is exiting" in line for line in program.finish())

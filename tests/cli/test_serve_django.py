@@ -1,0 +1,79 @@
+"""`barnacle serve` with real Django and a real PostgreSQL server."""
+
+import sys
+
+import pytest
+
+from tests.blocking.programs import require_modules
+from tests.support.cli_lab import barnacle, environ, output, serving
+from tests.support.process import ROOT, run_program, until
+
+pytestmark = pytest.mark.slow
+
+SITE = "tests.cli.django_site"
+FUNCTIONS = ("in_thread", "in_process", "stream_in_thread", "stream_in_process")
+
+
+@pytest.fixture(scope="module")
+def server():
+    from tests.support.postgres_server import postgres_cluster
+
+    require_modules("django")
+    with postgres_cluster() as server, server.in_environment():
+        yield server
+
+
+def serve_site(max_age, *flags):
+    env = environ(DJANGO_SETTINGS_MODULE=f"{SITE}.settings", CONN_MAX_AGE=str(max_age))
+    return serving(f"{SITE}.tasks", *flags, env=env)
+
+
+@pytest.mark.parametrize("loop", ["trio", "asyncio"])
+async def test_dropped_connection_is_replaced(server, loop):
+    await server.ensure_running()
+    async with serve_site(600, "--loop", loop):
+        for function in FUNCTIONS:
+            backend = int(await output("call", function))
+            await server.execute("SELECT pg_terminate_backend(%s, 10000)", backend)
+            assert int(await output("call", function)) != backend
+
+
+async def test_connection_is_closed_after_each_call(server):
+    async def is_closed():
+        return not await server.execute("SELECT 1 FROM pg_stat_activity WHERE pid = %s", backend)
+
+    await server.ensure_running()
+    async with serve_site(0):
+        for function in FUNCTIONS:
+            backend = int(await output("call", function))
+            await until(is_closed, 5)  # An idle thread exits after 10 s, which would close it too.
+
+
+async def test_missing_settings():
+    require_modules("django")
+    result = await barnacle("serve", "app", env=environ(DJANGO_SETTINGS_MODULE="no_settings"))
+    assert result.code == 1
+    assert "cannot set Django up, as DJANGO_SETTINGS_MODULE requests" in result.err
+
+
+async def test_other_workers_get_advice(server, tmp_path):
+    script = tmp_path / "worker.py"
+    script.write_text(f"""
+import django
+from barnacle_trio import RemoteError
+from barnacle_trio.testing import open_client
+
+if __name__ == "__main__":
+    django.setup()
+    from {SITE} import tasks
+
+    with open_client(tasks.in_process) as client:
+        try:
+            client.run(tasks.in_process)
+        except RemoteError as error:
+            print(error)
+""")
+    variables = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "CONN_MAX_AGE": "0"}
+    async with run_program(sys.executable, script, PYTHONPATH=str(ROOT), **variables) as program:
+        result = await program.end(None)
+    assert result.out.count("Django is not set up in this worker process") == 1, result
