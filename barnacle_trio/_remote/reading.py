@@ -73,6 +73,7 @@ class RemoteStream:
         self._deadline = inf
         self._span: Any = None
         self._retries_left = options.retries
+        self._last_loss: ProcessDown | None = None
         self._has_items = False
         self._is_closed = False
         self._is_abandoned = False  # Whether the block was left before the stream had ended.
@@ -160,14 +161,15 @@ class RemoteStream:
                         f"accepts {MAX_STREAMS}: open fewer at a time, or add workers"
                     )
                 raise
-            except NotServedError:
-                raise
+            except NotServedError as error:
+                raise self._last_loss or error from None  # After a loss, it may have run.
             except ProcessDown as error:
                 is_refusal = attempt.is_refusal(error)
                 if self._has_items or not (is_refusal or self._retries_left):
                     raise
                 if not is_refusal:
                     self._retries_left -= 1
+                    self._last_loss = error
                 self._drop_attempt()
                 await trio.sleep(RETRY_DELAY)
             else:

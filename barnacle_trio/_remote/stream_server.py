@@ -54,6 +54,12 @@ class QueuedStreamServer(StreamServer):
         self._waiting: dict[Reference, trio.CancelScope] = {}
         self._calls: dict[Reference, RunningCall | None] = {}  # The jobs of running generators.
 
+    def count_idle_streams(self) -> int:
+        """Like the overridden method, minus the streams that the worker counts as running jobs."""
+        streams = self._streams.values()
+        running = sum(stream.has_started and not stream.ended.is_set() for stream in streams)
+        return super().count_idle_streams() - running
+
     async def run_job(self, request: Any) -> Any:
         """Run a generator to its end. Return ``done``, its `Failure`, or ``{error, Refusal}``."""
         match request.get(READER) if type(request) is dict else None:

@@ -7,6 +7,9 @@ Python readers append ``Window, MaxBytes, MaxElements`` to ``open``. Before the 
 server then sends up to ``Window`` bytes of items as ``{{next, Ref}, Items}``. Before the reply
 ``{Kind, Reason}`` for an exception, it sends ``{{failure, Details}, []}`` with `Failure.to_term`.
 Readers of older versions take that for an empty list of items.
+
+The stream of a remote function is opened by a job instead, and begins with ``{Ref, {started,
+Server}}``. See "Remote generators" in docs/protocol.md.
 """
 
 from __future__ import annotations

@@ -194,6 +194,35 @@ async def test_running_call_reads_a_local_stream_during_a_drain(autojump_clock):
         assert await caller.run(answer) == [0, 1]
 
 
+async def test_stream_counts_once_in_a_drain(autojump_clock, caplog):
+    sleeper = Sleeper()
+    async with (
+        open_cluster(sleeper.function) as (caller, worker),
+        caller.stream(sleeper.function, 100) as items,
+    ):
+        await anext(items)
+        await worker.drain(1)
+    assert "unanswered calls: 1" in caplog.text
+
+
+async def test_retry_that_finds_no_worker_reports_the_loss(autojump_clock, nursery):
+    @remote
+    async def silent() -> AsyncIterator[int]:
+        serving.cancel()
+        await trio.sleep_forever()
+        yield 1
+
+    async def serve(task_status):
+        with serving:
+            await worker.serve(silent, task_status=task_status)
+
+    serving = trio.CancelScope()
+    async with open_memory_nodes(CALLER, ONE) as (caller, worker):
+        await nursery.start(serve)
+        with pytest.raises(ProcessDown, match="shutdown"):
+            await read(caller, silent.options(node=ONE, retries=1))
+
+
 @pytest.mark.parametrize("reader", ["missing", "on an unknown node"])
 async def test_job_without_a_valid_reader_is_refused(autojump_clock, reader):
     sleeper = Sleeper()
