@@ -7,18 +7,24 @@ from typing import Any, TypeVar, get_args, overload
 
 from barnacle_trio._errors import ConfigurationError
 from .base import Conversion, Style
+from .budget import NO_LIMITS, within_limits
+from .defaults import DefaultsToNone
 from .errors import ConversionError
+from .evaluation import namespace_of
 from .kinds import kinds_of
 
 __all__ = [
     "ConversionError",
     "Converter",
+    "DefaultsToNone",
     "Style",
     "converter_for",
     "from_term",
+    "namespace_of",
     "register_conversion",
     "term_kinds",
     "to_term",
+    "within_limits",
 ]
 
 T = TypeVar("T")
@@ -27,7 +33,10 @@ _TOO_DEEP = "the value is nested too deeply"
 
 
 class Converter:
-    """Converts the values of one annotation. Both methods raise `ConversionError`."""
+    """Converts the values of one annotation. Both methods raise `ConversionError`.
+
+    If `within_limits` calls ``dump``, it can also raise `EncodeError`.
+    """
 
     __slots__ = ("_dump", "_load")
 
@@ -84,7 +93,8 @@ def to_term(value: object, type: Any = Any, *, style: Style = "elixir") -> Any: 
       ConversionError: the value does not match the annotation, or would not arrive unchanged.
       ConfigurationError: the annotation is not supported.
     """
-    return converter_for(type, style).dump(value)
+    # A registered conversion may call this, and need not send the whole term.
+    return within_limits(NO_LIMITS, converter_for(type, style).dump, value)
 
 
 @overload

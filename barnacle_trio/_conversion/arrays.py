@@ -8,6 +8,7 @@ from typing import Any, get_args
 
 from barnacle_trio.etf import Atom
 from .base import Conversion, Resolver, is_map
+from .budget import spend_bytes
 from .errors import ConversionError, mismatch, wrong_class
 from .hints import class_of, imported_class, union_members
 
@@ -44,7 +45,11 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
     scalar_classes = _scalar_classes(annotation)
 
     def check_dtype(dtype: Any) -> None:
-        if scalar_classes and not any(np.issubdtype(dtype, cls) for cls in scalar_classes):
+        if not scalar_classes or any(np.issubdtype(dtype, cls) for cls in scalar_classes):
+            return
+        # C's `long` and `long long` are different classes, even where they have the same size.
+        twins = [code for code in "ilqILQ" if np.dtype(code).str[1:] == dtype.str[1:]]
+        if not any(np.issubdtype(twin, cls) for twin in twins for cls in scalar_classes):
             expected = " or ".join(cls.__name__ for cls in scalar_classes)
             raise ConversionError(f"expected an array of {expected}, got an array of {dtype}")
 
@@ -53,12 +58,16 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
             raise wrong_class(np.ndarray, value)
         nx_type = _NX_TYPES.get(value.dtype.str[1:])
         if nx_type is None:
+            # For nanoseconds, `tolist()` alone would return integers.
+            kind = value.dtype.kind
+            method = f'astype("{kind}8[us]").tolist()' if kind in "mM" else "tolist()"
             raise ConversionError(
                 f"expected an array of numbers or Booleans, got an array of {value.dtype.name}: "
-                "convert it with astype() or tolist()"
+                f"send its {method}, and annotate that as a list"
             )
         check_dtype(value.dtype)
         _check_shape(value.shape)
+        spend_bytes(value.nbytes)
 
         data = value.astype(_DTYPES[nx_type], copy=False).tobytes()
         term = {_TYPE: nx_type, _SHAPE: value.shape, _DATA: data}
@@ -101,5 +110,6 @@ def _check_shape(shape: Any) -> None:
         and all(type(size) is int and 0 <= size <= sys.maxsize for size in shape)
     ):
         raise mismatch(f"a tuple of at most {MAX_DIMENSIONS} sizes", shape).within("shape")
-    if 0 in shape and (rows := math.prod(filter(None, shape))) > MAX_EMPTY_ROWS:
-        raise mismatch(f"at most {MAX_EMPTY_ROWS} rows in an empty array", rows).within("shape")
+    if 0 in shape and math.prod(filter(None, shape)) > MAX_EMPTY_ROWS:
+        problem = f"expected at most {MAX_EMPTY_ROWS} rows in an empty array"
+        raise ConversionError(problem).within("shape")

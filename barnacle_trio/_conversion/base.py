@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from threading import get_ident
 from typing import Any, Literal, Protocol, TypeAlias
 
 from barnacle_trio.etf import Atom, Map
-from .errors import ConversionError
 
 Style: TypeAlias = Literal["elixir", "gleam"]
 Convert: TypeAlias = Callable[[Any], Any]
@@ -67,25 +65,11 @@ class Resolver(Protocol):
     def resolve(self, annotation: Any) -> Conversion:
         """Return a conversion. In a recursive type, only its functions and name are set yet."""
 
+    def for_fields(self, *, checks_constraints: bool) -> Resolver:
+        """Return the resolver for the fields of a record, which may check constraints itself."""
+
     def when_resolved(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when all conversions that `resolve` has returned are complete."""
-
-
-def refusing_cycles(dump: Convert) -> Convert:
-    """Make a recursive ``dump`` fail when it reaches a value within that same value."""
-    in_progress: set[tuple[int, int]] = set()
-
-    def guarded_dump(value: Any) -> Any:
-        key = (get_ident(), id(value))
-        if key in in_progress:
-            raise ConversionError("the value contains itself")
-        try:
-            in_progress.add(key)
-            return dump(value)
-        finally:
-            in_progress.discard(key)
-
-    return guarded_dump
 
 
 def shape_of(term: Any) -> Shape:

@@ -11,6 +11,8 @@ from barnacle_trio.etf import Atom
 from .base import Conversion, Resolver, Shape, decoded_atom, shape_of
 from .errors import mismatch, shorten
 from .hints import name_of
+from .scalars import from_numpy_scalar
+from .subclasses import as_exactly, built_in_base
 
 
 def enum_conversion(cls: type[Enum], _resolver: Resolver) -> Conversion:
@@ -29,10 +31,13 @@ def enum_conversion(cls: type[Enum], _resolver: Resolver) -> Conversion:
             )
     terms = {member.name: decoded_atom(member.name.lower()) for member in cls}
     choices = shorten(", ".join(name.lower() for name in terms))
+    value_classes = {type(member.value) for member in cls}
 
     def dump(value: Any) -> Any:
         if type(value) is not cls:
-            raise mismatch(cls.__name__, value)
+            is_raw = type(value) in value_classes  # Django loads such values from the database.
+            advice = f"pass the member, {cls.__name__}(value)" if is_raw else ""
+            raise mismatch(cls.__name__, value, advice)
         if value.name not in terms:  # `_missing_` can create further instances.
             raise mismatch(cls.__name__, value, "it is not one of its declared members")
         return terms[value.name]
@@ -59,6 +64,10 @@ def literal_conversion(annotation: Any, resolver: Resolver) -> Conversion:
     classes = {cls for cls, _value in terms}
 
     def dump(value: Any) -> Any:
+        if type(value) not in classes:
+            value = from_numpy_scalar(value)
+            if (base := built_in_base(type(value))) is not None and base in classes:
+                value = as_exactly(base, value)
         if type(value) not in classes or (type(value), value) not in terms:
             raise mismatch(name, value)
         return terms[type(value), value]

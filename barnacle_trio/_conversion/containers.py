@@ -10,11 +10,13 @@ from typing import Any, Tuple, get_args  # noqa: UP035
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom, EncodeError, Map
 from .base import STRUCT, Conversion, Convert, Resolver, is_map, is_struct
-from .errors import ConversionError, describe, mismatch, wrong_class
+from .budget import counted, spend_elements
+from .errors import ConversionError, mismatch
 from .hints import class_of, name_of
+from .subclasses import as_exactly
 
 # Each supported class, and the class that its values arrive as.
-LISTS = {list: list, abc.Sequence: list, abc.MutableSequence: list}
+LISTS = dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list)
 SETS = {set: set, frozenset: frozenset, abc.Set: set, abc.MutableSet: set}
 DICTS = {dict: dict, abc.Mapping: dict, abc.MutableMapping: dict}
 
@@ -76,12 +78,12 @@ def _check_keys(keys: list[Any], role: str) -> None:
 
     if max(Counter(hashes).values()) > MAX_HASH_COLLISIONS:
         raise ConversionError(f"more than {MAX_HASH_COLLISIONS} {role}s have the same hash")
-    key, count = Counter(keys).most_common(1)[0]
-    if count > 1:
-        raise ConversionError(f"{count} {role}s are equal to {describe(key)} in Python")
+    if (count := max(Counter(keys).values())) > 1:
+        raise ConversionError(f"{count} {role}s are equal to each other in Python")
 
 
 def dump_dict(dump_key: Convert, dump_value: Convert, value: Any) -> Any:
+    spend_elements(2 * len(value))
     keys = _convert_keys(dump_key, value, "key")
     return _build_map(keys, _convert_values(dump_value, value.items()))
 
@@ -116,6 +118,7 @@ def _load_gleam_set(load_member: Convert, term: Any) -> list[Any]:
 
 
 def _dump_members(dump_member: Convert, value: Any) -> Any:
+    spend_elements(2 * len(value))
     members = _convert_keys(dump_member, value, "member")
     return _build_map(members, [[]] * len(members))
 
@@ -133,22 +136,24 @@ def _element_conversions(annotation: Any, resolver: Resolver, count: int) -> lis
     return [resolver.resolve(argument) for argument in arguments]
 
 
-def _check_class(cls: type, value: Any) -> None:
-    """An abstract class accepts all of its implementations, a concrete class no subclass."""
+def _require(cls: type, value: Any) -> Any:
+    """Return the container to convert. An abstract class accepts all of its implementations."""
     if type(value) is cls:
-        return
+        return value
     if cls.__module__ != abc.__name__:
-        raise wrong_class(cls, value)
+        return as_exactly(cls, value)
     if not isinstance(value, cls) or isinstance(value, str | bytes | bytearray | memoryview):
         raise mismatch(cls.__name__, value)
+    if cls in (abc.Collection, abc.Iterable) and isinstance(value, abc.Mapping):
+        raise mismatch(cls.__name__, value, "its values would be lost, so pass its keys()")
+    return value
 
 
 def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) -> Conversion:
     cls, name = class_of(annotation), name_of(annotation)
 
     def dump(value: Any) -> list[Any]:
-        _check_class(cls, value)
-        return convert_items(item.dump, value)
+        return convert_items(item.dump, counted(_require(cls, value)))
 
     def load(term: Any) -> Any:
         if type(term) not in (list, arrives_as):
@@ -184,13 +189,12 @@ def tuple_conversion(annotation: Any, resolver: Resolver) -> Conversion:
         return tuple(convert_items(lambda pair: pair[0](pair[1]), pairs))
 
     dumps, loads = [item.dump for item in items], [item.load for item in items]
-    return Conversion(
-        name,
-        dump=lambda value: convert(dumps, value),
-        load=lambda term: convert(loads, term),
-        classes={tuple},
-        shapes={(tuple,)},
-    )
+
+    def dump(value: Any) -> tuple[Any, ...]:
+        spend_elements(len(items))
+        return convert(dumps, as_exactly(tuple, value) if isinstance(value, tuple) else value)
+
+    return Conversion(name, dump, lambda term: convert(loads, term), {tuple}, {(tuple,)})
 
 
 def set_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -201,8 +205,7 @@ def set_conversion(annotation: Any, resolver: Resolver) -> Conversion:
     load_set = _load_gleam_set if is_gleam else load_map_set
 
     def dump(value: Any) -> Any:
-        _check_class(cls, value)
-        return dump_set(member.dump, value)
+        return dump_set(member.dump, _require(cls, value))
 
     def load(term: Any) -> Any:
         return SETS[cls](load_set(member.load, term))
@@ -216,8 +219,7 @@ def dict_conversion(annotation: Any, resolver: Resolver) -> Conversion:
     key, item = _element_conversions(annotation, resolver, 2)
 
     def dump(value: Any) -> Any:
-        _check_class(cls, value)
-        return dump_dict(key.dump_key or key.dump, item.dump, value)
+        return dump_dict(key.dump_key or key.dump, item.dump, _require(cls, value))
 
     def load(term: Any) -> Any:
         if not is_map(term) and not _is_keyword_list(term):

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from decimal import Decimal
+from itertools import islice
 from typing import Any, Self
+from uuid import UUID
 
 from barnacle_trio._errors import BarnacleError
 from barnacle_trio.etf import Atom, Map
@@ -13,12 +18,18 @@ from barnacle_trio.etf import Atom, Map
 MAX_SHOWN_CHARACTERS = 40
 MAX_SHOWN_INTEGER_BITS = 128
 MAX_MESSAGE_PART_CHARACTERS = 200
+MAX_SEARCHED_CHARACTERS = 1_000
+MAX_SEARCHED_VALUES = 10_000
+
+_HIDDEN = "<value>"
+_KINDS = {bool: "a Boolean", int: "an integer", float: "a float", str: "a string", Atom: "an atom"}
 
 
 class ConversionError(BarnacleError, ValueError):
     """A value or a term does not match its annotation.
 
-    The message starts with the position: ``lines[1].price: expected Decimal, got "abc"``.
+    The message starts with the position: ``lines[1].price: expected Decimal, got a string``. It
+    does not show the value, which may be a secret.
     """
 
     def __init__(self, problem: str) -> None:
@@ -33,8 +44,12 @@ class ConversionError(BarnacleError, ValueError):
 
     def at(self, key: object) -> Self:
         """Put an index or a key in front of the position, and return the error."""
-        self._position = f"[{describe(key)}]{self._position}"
+        self._position = f"[{quote(key)}]{self._position}"
         return self
+
+    def advise(self, advice: str) -> None:
+        """Add a remedy to the message."""
+        self._problem = f"{self._problem} ({advice})"
 
     def __str__(self) -> str:
         position = shorten(self._position.removeprefix("."))
@@ -50,7 +65,7 @@ def wrong_class(cls: type, value: object) -> ConversionError:
     """Return the error for a value whose class is not exactly ``cls``."""
     name = cls.__name__
     if isinstance(value, cls) and not isinstance(value, bool):
-        return mismatch(name, value, f"it would arrive as {name}, so convert or annotate it")
+        return mismatch(name, value, f"it would arrive as {name}, so convert it to one")
     return mismatch(name, value)
 
 
@@ -62,19 +77,23 @@ def call_user_code(name: str, function: Callable[..., Any], /, *args: Any) -> An
         raise
     except Exception as error:
         if isinstance(error, getattr(sys.modules.get("pydantic_core"), "ValidationError", ())):
-            raise _rejected_by_pydantic(name, error) from None
-        raise rejected(name, error) from error
+            raise rejected_by_pydantic(name, error) from None
+        raise rejected(name, error, args) from error
 
 
-def rejected(name: str, error: Exception) -> ConversionError:
+def rejected(name: str, error: Exception, inputs: object) -> ConversionError:
     """Return the error for an exception that creating an instance of ``name`` raised."""
-    return ConversionError(f"invalid {name}: {type(error).__name__}: {shorten(str(error))}")
+    message = shorten(_hide_inputs(str(error), inputs))
+    return ConversionError(f"invalid {name}: {type(error).__name__}: {message}")
 
 
-def _rejected_by_pydantic(name: str, error: Any) -> ConversionError:
+def rejected_by_pydantic(name: str, error: Any) -> ConversionError:
     # The message of the whole error would quote the input, which may be a secret.
     first = error.errors()[0]
-    problem = ConversionError(f"invalid {name}: {shorten(first['msg'])}")
+    message = first["msg"]
+    if first["type"] in ("value_error", "assertion_error") or "url" not in first:
+        message = _hide_inputs(message, first["input"])  # A validator has written it.
+    problem = ConversionError(f"invalid {name}: {shorten(message)}")
     for part in reversed(first["loc"]):
         if isinstance(part, str) and part.isidentifier():
             problem.within(part)
@@ -83,33 +102,81 @@ def _rejected_by_pydantic(name: str, error: Any) -> ConversionError:
     return problem
 
 
+def _hide_inputs(message: str, inputs: object) -> str:
+    """Remove the strings and numbers in ``inputs`` from a message that user code has written."""
+    if len(message) > MAX_SEARCHED_CHARACTERS:
+        return f"a message of {len(message)} characters"
+    texts = _texts_within(inputs)
+
+    def hide_excerpt(quotation: re.Match[str]) -> str:
+        return _HIDDEN if any(quotation[2] in text for text in texts) else quotation[0]
+
+    for text in sorted(texts, key=len, reverse=True):
+        if text and text in message:
+            message = re.sub(rf"(?<![\w<]){re.escape(text)}(?![\w>])", _HIDDEN, message)
+    return re.sub(r"""(['"])([^'"<]+)\1""", hide_excerpt, message)
+
+
+def _texts_within(inputs: object) -> set[str]:
+    """Return the forms in which a message could show the strings and numbers in a value."""
+    texts, values = set(), [inputs]
+    for value in values:
+        if isinstance(value, str | bytes):
+            start = value[:MAX_SEARCHED_CHARACTERS]
+            texts.add(start if isinstance(start, str) else start.decode(errors="replace"))
+            texts.add(repr(start).removeprefix("b")[1:-1])
+        elif isinstance(value, float | Decimal | UUID) or (
+            type(value) is int and value.bit_length() <= MAX_SHOWN_INTEGER_BITS
+        ):
+            texts.add(str(value))
+        else:
+            values += islice(_parts_of(value), MAX_SEARCHED_VALUES - len(values))
+    return texts
+
+
+def _parts_of(value: object) -> Iterable[object]:
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
+    return value.values() if isinstance(value, dict) else getattr(value, "__dict__", {}).values()
+
+
 def shorten(text: str, limit: int = MAX_MESSAGE_PART_CHARACTERS) -> str:
     return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"
 
 
+def quote(key: object) -> str:
+    """Show a key, an index or a tag, which is a part of a position or of a type."""
+    if type(key) is bytes:
+        with suppress(UnicodeDecodeError):
+            key = key.decode()
+
+    if type(key) is str and len(key) <= MAX_SHOWN_CHARACTERS:  # A longer one may be a token.
+        return json.dumps(key, ensure_ascii=False).encode(errors="backslashreplace").decode()
+    if type(key) is Atom:
+        return f"Atom({shorten(key.name, MAX_SHOWN_CHARACTERS)!r})"
+    if type(key) in (bool, float) or (
+        type(key) is int and key.bit_length() <= MAX_SHOWN_INTEGER_BITS
+    ):
+        return repr(key)
+    return describe(key)
+
+
 def describe(value: object) -> str:
-    """Describe a value in a few words. The contents of containers and objects are not shown."""
+    """Describe the type of a value. The value is not shown, because errors are logged and sent."""
     if type(value) is bytes:
         try:
             value = value.decode()
         except UnicodeDecodeError:
-            return f"{len(value)} bytes that are not UTF-8"
+            return "bytes that are not UTF-8"
 
-    if type(value) is str:
-        if len(value) > MAX_SHOWN_CHARACTERS:  # It may be a token or a key.
-            return f"a string of {len(value)} characters"
-        quoted = json.dumps(value, ensure_ascii=False)
-        return quoted.encode(errors="backslashreplace").decode()
-    if type(value) is Atom:
-        return f"Atom({shorten(value.name, MAX_SHOWN_CHARACTERS)!r})"
-    if type(value) is int and value.bit_length() > MAX_SHOWN_INTEGER_BITS:
-        return f"an integer of {value.bit_length()} bits"
-    if value is None or type(value) in (bool, int, float):
-        return repr(value)
+    if value is None:
+        return "None"
+    if type(value) in _KINDS:
+        return _KINDS[type(value)]
     if type(value) is dict and type(struct := value.get(Atom("__struct__"))) is Atom:
-        return f"the struct {describe(struct.name.removeprefix('Elixir.'))}"
+        return f"the struct {quote(struct.name.removeprefix('Elixir.'))}"
     if type(value) is tuple and value and type(value[0]) is Atom:
-        return f"a tuple of length {len(value)} that starts with {describe(value[0])}"
+        return f"a tuple of length {len(value)} that starts with {quote(value[0])}"
     if type(value) is list or type(value) is tuple:
         return f"a {type(value).__name__} of length {len(value)}"
     if type(value) is dict or type(value) is Map:

@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
-import typing
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from datetime import date, datetime
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, get_origin
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NewType,
+    Self,
+    TypeAlias,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+)
 
-from barnacle_trio._errors import ConfigurationError
+from .evaluation import (
+    Deferred,
+    alias_value,
+    class_hints,
+    is_type_alias,
+    map_arguments,
+    own_annotations,
+)
+
+_Metadata: TypeAlias = tuple[Any, ...]
 
 # These are compared by name, because `typing_extensions` has its own versions of them.
 _QUALIFIERS = frozenset({"Final", "NotRequired", "ReadOnly", "Required"})
@@ -18,7 +36,6 @@ _QUALIFIERS = frozenset({"Final", "NotRequired", "ReadOnly", "Required"})
 # These names of pydantic only select a validator. The values have built-in types.
 _PYDANTIC_MARKERS = {
     "EmailStr": str,
-    "JsonValue": Any,
     "PastDate": date,
     "FutureDate": date,
     "AwareDatetime": datetime,
@@ -80,77 +97,89 @@ def qualifier_of(annotation: Any) -> str | None:
 
 
 def unwrap(annotation: Any) -> Any:
-    """Remove the outer layers of an annotation that matter only to type checkers."""
+    """Remove the outer layers of an annotation that do not change its terms."""
+    return _peel(annotation, ())[0]
+
+
+def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
+    """Return the unwrapped annotation, and the metadata of the removed layers, innermost first."""
     origin = class_of(annotation)
     if annotation is None:
-        return NoneType
-    if annotation is object:
-        return Any
-    if get_origin(annotation) is Annotated or qualifier_of(annotation):
-        return unwrap(get_args(annotation)[0])
-    if _is_pydantic_marker(annotation):
-        return _PYDANTIC_MARKERS[annotation.__name__]
-    if isinstance(annotation, NewType):
-        return unwrap(annotation.__supertype__)
-    if isinstance(annotation, TypeVar):
-        if annotation.__constraints__:
-            return Union[annotation.__constraints__]  # noqa: UP007
-        return unwrap(annotation.__bound__ or Any)
-    if type(origin).__name__ == "TypeAliasType":  # The `type` statement of Python 3.12.
-        try:
-            value = origin.__value__
-        except NameError as error:
-            raise _unresolved(origin, error) from error
-        return unwrap(_substitute(value, _type_arguments(annotation)))
-    return annotation
+        inner: Any = NoneType
+    elif annotation is object:
+        inner = Any
+    elif get_origin(annotation) is Annotated or qualifier_of(annotation):
+        inner, metadata = get_args(annotation)[0], get_args(annotation)[1:] + metadata
+    elif is_pydantic_marker(annotation):
+        inner, metadata = _PYDANTIC_MARKERS[annotation.__name__], (annotation, *metadata)
+    elif _is_pydantic_name(annotation, {"JsonValue"}):
+        inner = Any
+    elif isinstance(annotation, NewType):
+        inner = annotation.__supertype__
+    elif isinstance(annotation, TypeVar):
+        choices = annotation.__constraints__
+        inner = Union[choices] if choices else annotation.__bound__ or Any  # noqa: UP007
+    elif isinstance(annotation, Deferred):
+        inner = annotation.evaluate()
+    elif is_type_alias(origin):
+        inner = _substitute(alias_value(origin), _type_arguments(annotation))
+    else:
+        return annotation, metadata
+    return _peel(inner, metadata)
 
 
-def _is_pydantic_marker(annotation: Any) -> bool:
+def is_pydantic_marker(annotation: Any) -> bool:
+    return _is_pydantic_name(annotation, _PYDANTIC_MARKERS)
+
+
+def _is_pydantic_name(annotation: Any, names: Container[str | None]) -> bool:
     name = getattr(annotation, "__name__", None)
-    return name in _PYDANTIC_MARKERS and annotation.__module__.startswith("pydantic.")
+    return name in names and annotation.__module__.startswith("pydantic.")
+
+
+def alternatives(annotation: Any, metadata: _Metadata = ()) -> list[tuple[Any, _Metadata]]:
+    """Return each member of a union with the metadata that applies to it. Others have one."""
+    annotation, metadata = _peel(annotation, metadata)
+    if not is_union(annotation):
+        return [(annotation, metadata)]
+    return [pair for member in get_args(annotation) for pair in alternatives(member, metadata)]
 
 
 def union_members(annotation: Any) -> list[Any]:
     """Return the distinct members of a union, including the members of nested aliases."""
-    annotation = unwrap(annotation)
-    if not is_union(annotation):
-        return [annotation]
-
     members = []
-    for argument in get_args(annotation):
-        members += [member for member in union_members(argument) if member not in members]
+    for member, _metadata in alternatives(annotation):
+        if member not in members:
+            members.append(member)
     return members
-
-
-def type_hints(owner: Any) -> dict[str, Any]:
-    """Return the evaluated annotations of a class or a function."""
-    # A class that is defined in a function can refer to itself, but its module lacks the name.
-    names = {cls.__name__: cls for cls in reversed(getattr(owner, "__mro__", ()))}
-    try:
-        try:
-            return typing.get_type_hints(owner, include_extras=True)
-        except NameError:
-            return typing.get_type_hints(owner, localns=names, include_extras=True)
-    except (NameError, AttributeError, SyntaxError, TypeError) as error:
-        raise _unresolved(owner, error) from error
 
 
 def field_hints(annotation: Any) -> dict[str, Any]:
     """Return the annotations of a class, with the type arguments of it and its bases filled in."""
     cls = class_of(annotation)
-    hints = type_hints(cls)
+    hints, own = class_hints(cls), own_annotations(cls)
 
-    # A TypedDict copies the annotations of its bases, so they look like its own.
-    own_names = () if is_typed_dict(cls) else inspect.get_annotations(cls)
     for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
-        if isinstance(class_of(base), type):
-            declared = type_hints(class_of(base))
-            for name, hint in field_hints(base).items():
-                if name not in own_names and hints.get(name) == declared[name]:
-                    hints[name] = hint
+        if not isinstance(class_of(base), type):
+            continue
+        if is_typed_dict(cls):  # It copies the annotations of its bases, so they look like its own.
+            declared = own_annotations(class_of(base))
+            inherited = [name for name in declared if own.get(name) == declared[name]]
+        else:
+            declared = class_hints(class_of(base))
+            inherited = [n for n in declared if n not in own and hints.get(n) == declared[n]]
+        base_hints = field_hints(base)
+        hints |= {name: base_hints[name] for name in inherited}
 
     arguments = _type_arguments(annotation)
     return {name: _substitute(hint, arguments) for name, hint in hints.items()}
+
+
+def replace_self(annotation: Any, record: Any) -> Any:
+    """Replace `Self` in the annotation of a field with the annotation of its record."""
+    if annotation is Self:
+        return record
+    return map_arguments(lambda argument: replace_self(argument, record), annotation)
 
 
 def _type_arguments(annotation: Any) -> dict[Any, Any]:
@@ -165,10 +194,3 @@ def _substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
     if not (arguments and parameters and get_origin(annotation)):
         return annotation
     return annotation[tuple(arguments.get(parameter, parameter) for parameter in parameters)]
-
-
-def _unresolved(owner: Any, error: Exception) -> ConfigurationError:
-    return ConfigurationError(
-        f"cannot evaluate the annotations of {name_of(owner)}: {error}. Define or import the "
-        "types at the top level of the module, and not under TYPE_CHECKING"
-    )

@@ -13,6 +13,7 @@ from typing import Any
 from barnacle_trio.etf import Atom
 from . import structs
 from .base import Conversion, is_struct
+from .budget import NO_LIMITS, within_limits
 from .errors import ConversionError
 
 
@@ -33,7 +34,15 @@ def refusing_changes(conversion: Conversion) -> Conversion:
         try:
             _thread.is_checking = True
             term = conversion.dump(value)
-            _compare(term, conversion.dump(conversion.load(term)))
+            try:
+                rebuilt = within_limits(NO_LIMITS, conversion.dump, conversion.load(term))
+            except ConversionError as error:
+                error.advise(
+                    "the receiver could not rebuild this value: correct it, or if its class parses "
+                    "raw input, call register_conversion()"
+                )
+                raise
+            _compare(term, rebuilt)
             return term
         finally:
             _thread.is_checking = False
@@ -53,8 +62,9 @@ def _compare(sent: Any, rebuilt: Any) -> None:
         keys = range(len(sent))
     else:
         raise ConversionError(
-            "this value would change when the receiver calls the constructor: validators, "
-            "converters and __post_init__ must not change a value that they have already processed"
+            "this value would change when the receiver calls the constructor: make its "
+            "validators and setters keep a value that they have already processed, or call "
+            "register_conversion()"
         )
 
     for key in keys:

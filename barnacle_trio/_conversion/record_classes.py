@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, TypeAlias, get_args, get_origin
@@ -12,17 +11,12 @@ from typing import Annotated, Any, ClassVar, TypeAlias, get_args, get_origin
 import attrs
 
 from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._util.callables import signature_of
+from . import pydantic_classes
 from .base import MISSING
-from .errors import ConversionError, describe
-from .hints import (
-    class_of,
-    field_hints,
-    imported_class,
-    is_subclass,
-    is_typed_dict,
-    qualifier_of,
-    type_hints,
-)
+from .errors import ConversionError, call_user_code, quote
+from .evaluation import Deferred, class_hints, function_hints
+from .hints import class_of, field_hints, is_subclass, is_typed_dict, qualifier_of
 
 _Create: TypeAlias = Callable[[dict[str, Any]], Any]
 
@@ -34,6 +28,7 @@ class Field:
     name: str
     annotation: Any
     is_required: bool
+    defaults_to_none: bool = False
 
 
 @dataclass(frozen=True)
@@ -48,6 +43,7 @@ class RecordClass:
       get: reads a field, with the signature of `getattr`.
       check: raises `ConversionError` if an instance has data outside of its fields.
       may_change_fields: whether ``create`` runs user code, such as a validator.
+      checks_constraints: whether ``create`` checks the constraints in the annotations.
     """
 
     name: str
@@ -57,14 +53,11 @@ class RecordClass:
     get: Callable[[Any, str, Any], Any] = getattr
     check: Callable[[Any], None] | None = None
     may_change_fields: bool = False
+    checks_constraints: bool = False
 
 
 def is_record(annotation: Any) -> bool:
     return isinstance(class_of(annotation), type) and _inspector_for(annotation) is not None
-
-
-def is_root_model(annotation: Any) -> bool:
-    return _is_pydantic_model(annotation) and getattr(annotation, "__pydantic_root_model__", False)
 
 
 def inspect_record(annotation: Any) -> RecordClass:
@@ -82,13 +75,9 @@ def _inspector_for(annotation: Any) -> Callable[[Any], RecordClass] | None:
         return _inspect_typed_dict
     if is_subclass(cls, tuple) and hasattr(cls, "_field_defaults"):
         return _inspect_named_tuple
-    if _is_pydantic_model(cls):
+    if pydantic_classes.is_model(cls):
         return _inspect_pydantic_model
     return None
-
-
-def _is_pydantic_model(annotation: Any) -> bool:
-    return is_subclass(annotation, imported_class("pydantic.main", "BaseModel"))
 
 
 def _inspect_dataclass(annotation: Any) -> RecordClass:
@@ -100,15 +89,29 @@ def _inspect_dataclass(annotation: Any) -> RecordClass:
                 "a field, or call register_conversion()"
             )
 
+    is_pydantic = pydantic_classes.is_pydantic_dataclass(cls)
     parameters = {field.name: field.name for field in dataclasses.fields(cls) if field.init}
     fields = []
     for field in dataclasses.fields(cls):
         has_default = not (field.default is field.default_factory is dataclasses.MISSING)
-        fields.append(Field(field.name, hints[field.name], field.init and not has_default))
+        default = getattr(field.default, "default", field.default) if is_pydantic else field.default
+        is_required = field.init and not has_default
+        fields.append(Field(field.name, hints[field.name], is_required, default is None))
 
-    create = _constructor(cls, fields, parameters)
-    may_change = hasattr(cls, "__post_init__") or _has_custom_init(cls)
-    return RecordClass(cls.__name__, {cls}, fields, create, may_change_fields=may_change)
+    if is_pydantic:
+        config = getattr(cls, "__pydantic_config__", {})
+        aliases = pydantic_classes.input_names(cls.__pydantic_fields__, config)
+        parameters = {name: aliases[name] for name in parameters}
+    else:
+        _check_parameters(cls, parameters)
+    return RecordClass(
+        cls.__name__,
+        {cls},
+        fields,
+        _constructor(cls, fields, parameters),
+        may_change_fields=hasattr(cls, "__post_init__") or _has_custom_assignment(cls, fields),
+        checks_constraints=is_pydantic,
+    )
 
 
 def _inspect_attrs_class(annotation: Any) -> RecordClass:
@@ -119,34 +122,55 @@ def _inspect_attrs_class(annotation: Any) -> RecordClass:
             field.name,
             hints.get(field.name, field.type or Any),
             is_required=field.init and field.default is attrs.NOTHING,
+            defaults_to_none=field.default is None,
         )
         for field in attrs.fields(cls)
     ]
 
+    _check_parameters(cls, parameters)
     create = _constructor(cls, fields, parameters)
     may_change = (
         hasattr(cls, "__attrs_post_init__")
         or any(field.converter for field in attrs.fields(cls))
-        or _has_custom_init(cls)
+        or _has_custom_assignment(cls, fields)
     )
     return RecordClass(cls.__name__, {cls}, fields, create, may_change_fields=may_change)
 
 
-def _has_custom_init(cls: Any) -> bool:
-    """Return whether ``__init__`` is not the one that dataclasses or attrs generate."""
-    code = getattr(cls.__init__, "__code__", None)
-    return code is None or not code.co_filename.startswith(("<string>", "<attrs generated"))
+def _has_custom_assignment(cls: Any, fields: list[Field]) -> bool:
+    """Return whether user code is involved when an instance gets its fields, or returns them."""
+    hooks = (cls.__new__, cls.__setattr__, cls.__getattribute__, type(cls).__call__)
+    attributes = [inspect.getattr_static(cls, field.name, None) for field in fields]
+    return (
+        not _is_generated(cls.__init__)
+        or any(inspect.isfunction(hook) and not _is_generated(hook) for hook in hooks)
+        or any(
+            inspect.isdatadescriptor(attribute) and not inspect.ismemberdescriptor(attribute)
+            for attribute in attributes
+        )
+    )
 
 
-def _constructor(cls: type, fields: list[Field], parameters: dict[str, str]) -> _Create:
-    """Return `RecordClass.create`, given the parameter name of each field that has one."""
+def _is_generated(method: Any) -> bool:
+    """Return whether dataclasses or attrs have created a method."""
+    return inspect.isfunction(method) and (
+        method.__code__.co_filename.startswith(("<string>", "<attrs generated"))
+        or method.__globals__.get("__name__", "").startswith("attr.")
+    )
+
+
+def _check_parameters(cls: type, parameters: dict[str, str]) -> None:
     try:
-        inspect.signature(cls).bind(**dict.fromkeys(parameters.values()))
+        signature_of(cls).bind(**dict.fromkeys(parameters.values()))
     except TypeError as error:
         raise ConfigurationError(
             f"the constructor of {cls.__name__} does not take its fields ({error}): call "
             "register_conversion()"
         ) from None
+
+
+def _constructor(cls: type, fields: list[Field], parameters: dict[str, str]) -> _Create:
+    """Return `RecordClass.create`, given the parameter name of each field that has one."""
     if all(parameters.get(field.name) == field.name for field in fields):
         return lambda values: cls(**values)
 
@@ -161,8 +185,10 @@ def _constructor(cls: type, fields: list[Field], parameters: dict[str, str]) -> 
 
 def _inspect_named_tuple(annotation: Any) -> RecordClass:
     cls, hints = class_of(annotation), field_hints(annotation)
+    defaults = cls._field_defaults
     fields = [
-        Field(name, hints.get(name, Any), name not in cls._field_defaults) for name in cls._fields
+        Field(name, hints.get(name, Any), name not in defaults, defaults.get(name, MISSING) is None)
+        for name in cls._fields
     ]
     is_derived = "_fields" not in vars(cls)  # Only a subclass can override `__new__`.
     return RecordClass(
@@ -185,31 +211,22 @@ def _inspect_typed_dict(annotation: Any) -> RecordClass:
     def check(value: dict[Any, Any]) -> None:
         for key in value:
             if key not in hints:
-                raise ConversionError(f"{cls.__name__} has no key {describe(key)}")
+                raise ConversionError(f"{cls.__name__} has no key {quote(key)}")
 
     fields = [Field(name, hint, is_required(name, hint)) for name, hint in hints.items()]
     return RecordClass(cls.__name__, {dict}, fields, dict, dict.get, check)
 
 
 def _inspect_pydantic_model(cls: Any) -> RecordClass:
-    version = sys.modules["pydantic"].VERSION
-    if tuple(map(int, version.split(".")[:2])) < (2, 11):  # It added `by_name`.
-        raise ConfigurationError(f"{cls.__name__} needs pydantic 2.11 or later, got {version}")
-    if cls.model_rebuild(raise_errors=False) is False:
-        raise ConfigurationError(
-            f"{cls.__name__} is not fully defined: define the types that it refers to"
-        )
-
-    def create(values: dict[str, Any]) -> Any:
-        return cls.model_validate(values, by_name=True, by_alias=False)
+    pydantic_classes.require_usable(cls)
 
     def check(value: Any) -> None:
         if value.model_extra:
-            name = describe(next(iter(value.model_extra)))
+            name = quote(next(iter(value.model_extra)))
             raise ConversionError(f"the extra field {name} would be lost: declare it")
 
     fields = [
-        Field(name, field.annotation, field.is_required())
+        Field(name, field.annotation, field.is_required(), field.default is None)
         for name, field in cls.model_fields.items()
     ]
     # `Page[int]` is a subclass of `Page`, and pydantic treats their instances as equal.
@@ -218,32 +235,28 @@ def _inspect_pydantic_model(cls: Any) -> RecordClass:
         generic_class.__name__,
         {cls, generic_class},
         fields,
-        create,
+        pydantic_classes.model_constructor(cls),
+        get=_get_column if pydantic_classes.is_sqlmodel(cls) else getattr,
         check=check,
-        may_change_fields=_calls_functions(cls.__pydantic_core_schema__),
+        may_change_fields=pydantic_classes.may_change_values(cls.__pydantic_core_schema__),
+        checks_constraints=True,
     )
 
 
-def _calls_functions(schema: Any) -> bool:
-    """Return whether a pydantic core schema has a validator, ``__init__`` or a post-init hook."""
-    if isinstance(schema, list | tuple):
-        return any(map(_calls_functions, schema))
-    if not isinstance(schema, dict):
-        return False
-    if any(schema.get(key) for key in ("function", "custom_init", "post_init")):
-        return True
-    return any(map(_calls_functions, schema.values()))
+def _get_column(row: Any, name: str, default: Any) -> Any:
+    """After a commit, reading a column queries the database, which can fail."""
+    return call_user_code(type(row).__name__, lambda: getattr(row, name, default))
 
 
 def _inspect_exception(cls: Any) -> RecordClass:
     """The fields are the parameters of the constructor, or else the annotated attributes."""
-    hints = {name: hint for name, hint in type_hints(cls).items() if class_of(hint) is not ClassVar}
+    hints = {name: hint for name, hint in class_hints(cls).items() if not _is_class_var(hint)}
     has_constructor = inspect.isfunction(cls.__init__)
     if has_constructor:
-        hints |= type_hints(cls.__init__)
+        hints |= function_hints(cls.__init__)
         fields = [
             Field(name, hints.get(name, Any), parameter.default is parameter.empty)
-            for name, parameter in list(inspect.signature(cls.__init__).parameters.items())[1:]
+            for name, parameter in list(signature_of(cls.__init__).parameters.items())[1:]
             if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         ]
     else:
@@ -264,6 +277,10 @@ def _inspect_exception(cls: Any) -> RecordClass:
         return error
 
     return RecordClass(cls.__name__, {cls}, fields, create, get)
+
+
+def _is_class_var(hint: Any) -> bool:
+    return class_of(hint) is ClassVar or (isinstance(hint, Deferred) and "ClassVar[" in repr(hint))
 
 
 def _has_original_args(error: BaseException, count: int) -> bool:

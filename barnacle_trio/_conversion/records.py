@@ -8,25 +8,32 @@ from typing import Any
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom, Map
 from .base import MISSING, Conversion, Resolver, decoded_atom, shape_of
+from .budget import spend_elements
+from .defaults import needs_none, or_none
 from .errors import ConversionError, call_user_code, mismatch
-from .hints import name_of
+from .hints import name_of, replace_self
 from .rebuilding import refusing_changes
 from .record_classes import RecordClass, inspect_record
+from .subclasses import as_exactly
 
 
 def record_conversion(annotation: Any, resolver: Resolver) -> Conversion:
     record = inspect_record(annotation)
-    conversions = {}
+    resolver = resolver.for_fields(checks_constraints=not record.checks_constraints)
+    conversions, nullable = {}, set()
     for field in record.fields:
         try:
-            conversions[field.name] = resolver.resolve(field.annotation)
+            hint = replace_self(field.annotation, annotation)
+            conversions[field.name] = resolver.resolve(hint)
+            if field.defaults_to_none and needs_none(hint, resolver):
+                nullable.add(field.name)
         except ConfigurationError as error:
             raise ConfigurationError(f"{record.name}.{field.name}: {error}") from None
 
     if resolver.style == "gleam":
         conversion = _tuple_conversion(record, conversions)
     else:
-        conversion = _map_conversion(record, conversions)
+        conversion = _map_conversion(record, conversions, nullable)
     return refusing_changes(conversion) if record.may_change_fields else conversion
 
 
@@ -42,7 +49,8 @@ def exception_conversion(annotation: Any, resolver: Resolver) -> Conversion:
 def root_model_conversion(cls: Any, resolver: Resolver) -> Conversion:
     """A pydantic ``RootModel`` is sent as its only field."""
     record = inspect_record(cls)
-    root = resolver.resolve(record.fields[0].annotation)
+    resolver = resolver.for_fields(checks_constraints=False)
+    root = resolver.resolve(replace_self(record.fields[0].annotation, cls))
 
     def dump(value: Any) -> Any:
         if type(value) not in record.classes:
@@ -56,18 +64,22 @@ def root_model_conversion(cls: Any, resolver: Resolver) -> Conversion:
     return refusing_changes(conversion) if record.may_change_fields else conversion
 
 
-def _map_conversion(record: RecordClass, conversions: dict[str, Conversion]) -> Conversion:
+def _map_conversion(
+    record: RecordClass, conversions: dict[str, Conversion], nullable: set[str]
+) -> Conversion:
+    """``nullable`` has the names of fields such as ``x: str = None``."""
     # These loops run for every field of every record, so they look up as little as possible.
     classes, get, check = record.classes, record.get, record.check
     required = {field.name for field in record.fields if field.is_required}
     dumps, loads = [], []
-    for name, conversion in conversions.items():
+    for name, declared in conversions.items():
+        conversion = or_none(declared) if name in nullable else declared
         dumps.append((name, decoded_atom(name), conversion.unchanged, conversion.dump))
         loads.append((name, decoded_atom(name), conversion.unchanged, conversion.load))
 
     def dump(value: Any) -> dict[Any, Any]:
         if type(value) not in classes:
-            raise _wrong_record(record, value)
+            value = _as_record(record, value)
         if check is not None:
             check(value)
 
@@ -84,6 +96,7 @@ def _map_conversion(record: RecordClass, conversions: dict[str, Conversion]) -> 
         except ConversionError as error:
             error.within(name)
             raise
+        spend_elements(2 * len(term))
         return term
 
     def load(term: Any) -> Any:
@@ -103,6 +116,8 @@ def _map_conversion(record: RecordClass, conversions: dict[str, Conversion]) -> 
         except ConversionError as error:
             error.within(name)
             raise
+        if nullable:  # Pydantic would refuse None as an input, but not as a default.
+            values = {n: item for n, item in values.items() if not (item is None and n in nullable)}
         return call_user_code(record.name, record.create, values)
 
     return Conversion(record.name, dump, load, classes, {(dict,)}, fields=conversions)
@@ -119,10 +134,11 @@ def _tuple_conversion(record: RecordClass, conversions: dict[str, Conversion]) -
 
     def dump(value: Any) -> Any:
         if type(value) not in record.classes:
-            raise _wrong_record(record, value)
+            value = _as_record(record, value)
         if record.check is not None:
             record.check(value)
 
+        spend_elements(len(conversions))
         term = [tag]
         try:
             for name, conversion in conversions.items():
@@ -162,9 +178,19 @@ def _gleam_tag(class_name: str) -> str:
     return re.sub(r"(?<=[^_])(?=[A-Z])", "_", class_name.lstrip("_")).lower()
 
 
+def _as_record(record: RecordClass, value: Any) -> Any:
+    """Accept a subclass of `dict` for a `TypedDict`, and refuse any other class."""
+    if dict in record.classes and isinstance(value, dict):
+        return as_exactly(dict, value)
+    raise _wrong_record(record, value)
+
+
 def _wrong_record(record: RecordClass, value: Any) -> ConversionError:
     if isinstance(value, tuple(record.classes)):
-        advice = f"it would arrive as {record.name}, so annotate the subclass or a union"
+        advice = (
+            f"it would arrive as {record.name}, so annotate the subclass, or a union of both with "
+            "a Literal field that tells them apart"
+        )
         return mismatch(record.name, value, advice)
     return mismatch(record.name, value)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import threading
 from collections.abc import Callable
@@ -10,10 +11,25 @@ from pathlib import PurePath
 from typing import Any, ForwardRef, Literal, NoReturn, get_args, get_origin
 
 from barnacle_trio._errors import ConfigurationError
-from . import arrays, choices, containers, record_classes, records, scalars, structs, unions
-from .base import Conversion, Resolver, Style, refusing_cycles
+from . import (
+    arrays,
+    choices,
+    containers,
+    pydantic_classes,
+    record_classes,
+    records,
+    scalars,
+    structs,
+    text_types,
+    unions,
+)
+from .base import Conversion, Resolver, Style
+from .budget import tracking_references
+from .constraints import with_constraints
 from .custom import CustomType, custom_conversion
+from .defaults import DefaultsToNone, defaults_to_none_conversion
 from .hints import class_of, is_subclass, is_union, name_of, unwrap
+from .subclasses import built_in_base
 from .untyped import ANY, RAW, RawTerm
 
 _Factory = Callable[[Any, Resolver], Conversion]
@@ -34,9 +50,11 @@ _RULES: list[tuple[Callable[[Any], bool], _Factory]] = [
     (lambda hint: class_of(hint) in containers.SETS, containers.set_conversion),
     (lambda hint: class_of(hint) in containers.DICTS, containers.dict_conversion),
     (arrays.is_array, arrays.array_conversion),
-    (record_classes.is_root_model, records.root_model_conversion),
+    (pydantic_classes.is_root_model, records.root_model_conversion),
     (record_classes.is_record, records.record_conversion),
     (lambda hint: is_subclass(hint, BaseException), records.exception_conversion),
+    (text_types.is_text_type, text_types.text_conversion),
+    (text_types.is_secret, text_types.secret_conversion),
 ]
 
 _lock = threading.RLock()
@@ -71,7 +89,8 @@ class _Resolver:
 
     def __init__(self, style: Style) -> None:
         self.style = style
-        self._conversions: dict[Any, Conversion] = {}
+        self._checks_constraints = True
+        self._conversions: dict[tuple[Any, bool], Conversion] = {}
         self._seen_again: set[Conversion] = set()
         self._callbacks: list[Callable[[], None]] = []
 
@@ -89,14 +108,25 @@ class _Resolver:
     def when_resolved(self, callback: Callable[[], None]) -> None:
         self._callbacks.append(callback)
 
+    def for_fields(self, *, checks_constraints: bool) -> Resolver:
+        resolver = copy.copy(self)  # They share the conversions and the callbacks.
+        resolver._checks_constraints = checks_constraints
+        return resolver
+
     def resolve(self, annotation: Any) -> Conversion:
-        annotation = unwrap(annotation)
+        conversion = self._resolve_unwrapped(unwrap(annotation))
+        if self._checks_constraints:
+            return with_constraints(conversion, annotation, self)
+        return conversion
+
+    def _resolve_unwrapped(self, annotation: Any) -> Conversion:
         create = _factory_for(annotation)
         if not _is_hashable(annotation):  # `Annotated` can contain anything.
             return create(annotation, self)
-        if annotation in self._conversions:
-            self._seen_again.add(self._conversions[annotation])
-            return self._conversions[annotation]
+        key = (annotation, self._checks_constraints)
+        if key in self._conversions:
+            self._seen_again.add(self._conversions[key])
+            return self._conversions[key]
 
         # A recursive type finds this placeholder, whose functions call their later replacements.
         conversion: Conversion = Conversion(
@@ -104,16 +134,18 @@ class _Resolver:
             dump=lambda value: conversion.dump(value),
             load=lambda term: conversion.load(term),
         )
-        self._conversions[annotation] = conversion
+        self._conversions[key] = conversion
         created = create(annotation, self)
         for field in dataclasses.fields(Conversion):
             setattr(conversion, field.name, getattr(created, field.name))
         if conversion in self._seen_again:  # It was needed for its own creation.
-            conversion.dump = refusing_cycles(conversion.dump)
+            conversion.dump = tracking_references(conversion.dump)
         return conversion
 
 
 def _factory_for(annotation: Any) -> _Factory:
+    if isinstance(annotation, DefaultsToNone):
+        return defaults_to_none_conversion
     if not _is_hashable(class_of(annotation)):  # For example `[int]`, which is not a type.
         return _refuse
     return next((factory for matches, factory in _RULES if matches(annotation)), _refuse)
@@ -125,9 +157,11 @@ def _custom(annotation: Any, resolver: Resolver) -> Conversion:
 
 def _refuse(annotation: Any, _resolver: Resolver) -> NoReturn:
     if isinstance(annotation, str | ForwardRef):
-        advice = "use the type itself instead of its name, or a `type` statement if it is recursive"
+        advice = "use the type itself instead of its name, or a TypeAliasType if it is recursive"
     elif scalars.is_numpy_scalar_class(annotation):
         advice = "use int, float, bool or str, which accept NumPy's scalars"
+    elif isinstance(cls := class_of(annotation), type) and (base := built_in_base(cls)):
+        advice = f"use {base.__name__}, which accepts its subclasses, or call register_conversion()"
     elif get_args(annotation) or not isinstance(annotation, type):
         advice = "use a concrete type, such as a list, a dict or a dataclass"
     else:

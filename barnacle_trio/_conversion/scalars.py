@@ -14,8 +14,10 @@ from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Atom, BitString, Export, Fun, Pid, Port, Reference
 from .base import Conversion, Resolver, Shape, decoded_atom
+from .budget import MIN_COUNTED_BYTES, spend_bytes
 from .errors import ConversionError, mismatch, wrong_class
 from .hints import imported_class, is_subclass
+from .subclasses import as_exactly
 
 _NAN, _INFINITY, _NEG_INFINITY = Atom("nan"), Atom("infinity"), Atom("neg_infinity")
 NON_FINITE_FLOATS = {_NAN: math.nan, _INFINITY: math.inf, _NEG_INFINITY: -math.inf}
@@ -35,10 +37,7 @@ def from_numpy_scalar(value: Any) -> Any:
 
 
 def _require(cls: type, value: Any) -> Any:
-    value = from_numpy_scalar(value)
-    if type(value) is not cls:
-        raise wrong_class(cls, value)
-    return value
+    return as_exactly(cls, from_numpy_scalar(value))
 
 
 def _unchanged(cls: type) -> Conversion:
@@ -60,7 +59,9 @@ def _to_str(value: Any) -> Any:
 
 
 def dump_str(value: Any) -> bytes:
-    text: str = value if type(value) in (str, NodeName) else _to_str(value)
+    text: str = value if type(value) is str or type(value) is NodeName else _to_str(value)
+    if len(text) >= MIN_COUNTED_BYTES:
+        spend_bytes(len(text))
     try:
         return text.encode()
     except UnicodeEncodeError:
@@ -82,9 +83,7 @@ def load_str(term: Any) -> str:
 
 
 def _dump_bytes(value: Any) -> bytes:
-    if type(value) is not bytes:
-        raise wrong_class(bytes, value)
-    return value
+    return value if type(value) is bytes else as_exactly(bytes, value)
 
 
 def _load_bytes(term: Any) -> bytes:
@@ -103,10 +102,9 @@ def _load_atom(term: Any) -> Any:
 
 def _to_float(value: Any) -> float:
     value = from_numpy_scalar(value)
-    if type(value) is float:
-        return value
     if type(value) is not int:
-        raise wrong_class(float, value)
+        number: float = as_exactly(float, value)
+        return number
 
     with suppress(OverflowError):
         if float(value) == value:
@@ -126,7 +124,7 @@ def dump_float(value: Any) -> float | Atom:
 def _dump_finite_float(value: Any) -> float:
     term = dump_float(value)
     if isinstance(term, Atom):
-        raise mismatch("a finite float", float(value), "Gleam has no NaN or infinity")
+        raise ConversionError("expected a finite float: Gleam has no NaN or infinity")
     return term
 
 
@@ -148,7 +146,7 @@ def float_conversion(_annotation: Any, resolver: Resolver) -> Conversion:
 
 def _dump_uuid(value: Any) -> bytes:
     if type(value) is not UUID:
-        raise wrong_class(UUID, value)
+        value = as_exactly(UUID, value)
     digits = b"%032x" % value.int  # This is faster than encoding `str(value)`.
     return b"-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
 
@@ -173,9 +171,11 @@ def path_conversion(cls: type[PurePath], _resolver: Resolver) -> Conversion:
         if type(value) is not concrete_class:
             raise wrong_class(cls, value)
         try:
-            return os.fsencode(value.as_posix())
+            term = os.fsencode(value.as_posix())
         except UnicodeError:
-            raise mismatch("a path that the file system can encode", str(value)) from None
+            raise mismatch("a path that the file system can encode", value) from None
+        spend_bytes(len(term))
+        return term
 
     def load(term: Any) -> PurePath:
         if type(term) in (bytes, str):

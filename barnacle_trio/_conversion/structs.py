@@ -10,7 +10,9 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from barnacle_trio.etf import Atom
 from .base import STRUCT, Conversion, Convert, is_map
-from .errors import ConversionError, mismatch, rejected, wrong_class
+from .budget import spend_elements
+from .errors import ConversionError, mismatch, rejected
+from .subclasses import as_exactly
 
 # A `Decimal` with a huge exponent is small, but formatting or rounding it fills the memory.
 MAX_DECIMAL_EXPONENT = 10_000
@@ -29,6 +31,7 @@ _UTC_OFFSET, _STD_OFFSET = Atom("utc_offset"), Atom("std_offset")
 _TIME_ZONE, _ZONE_ABBR = Atom("time_zone"), Atom("zone_abbr")
 _MICROSECOND_DIGITS = 6
 _UTC_ZONE = b"Etc/UTC"
+_FOLD = Atom("fold")  # Elixir lacks this field, so it is sent only if it is needed.
 
 _DECIMAL = Atom("Elixir.Decimal")
 _SIGN, _COEF, _EXP, _NAN, _INF = map(Atom, ("sign", "coef", "exp", "NaN", "inf"))
@@ -57,15 +60,16 @@ def _date_fields(value: date) -> _Struct:
 
 
 def _time_fields(value: time | datetime) -> _Struct:
-    if value.fold and value.utcoffset() is None:
-        raise ConversionError("fold=1 cannot be sent without a time zone: send an aware datetime")
-    return {
+    fields = {
         _CALENDAR: _ISO,
         _HOUR: value.hour,
         _MINUTE: value.minute,
         _SECOND: value.second,
         _MICROSECOND: (value.microsecond, _MICROSECOND_DIGITS),
     }
+    if value.fold and value.utcoffset() is None:  # Otherwise, the offset tells the hours apart.
+        fields[_FOLD] = 1
+    return fields
 
 
 def _dump_date(value: date) -> _Struct:
@@ -86,7 +90,8 @@ def _dump_time(value: time) -> _Struct:
 
 def _load_time(struct: _Struct) -> time:
     hour, minute = _integer(struct, _HOUR), _integer(struct, _MINUTE)
-    return time(hour, minute, _integer(struct, _SECOND), _microseconds(struct))
+    fold = _integer(struct, _FOLD) if _FOLD in struct else 0
+    return time(hour, minute, _integer(struct, _SECOND), _microseconds(struct), fold=fold)
 
 
 def _dump_datetime(value: datetime) -> _Struct:
@@ -96,6 +101,10 @@ def _dump_datetime(value: datetime) -> _Struct:
     struct = {STRUCT: _NAIVE_DATETIME, **_date_fields(value), **_time_fields(value)}
     if (offset := value.utcoffset()) is not None:
         struct |= _zone_fields(value, offset)
+        if getattr(value.tzinfo, "key", None) == "UTC":
+            # Elixir has one struct for UTC, and a further key would make it unequal to that. Only
+            # the order of the keys, which Elixir ignores, tells `ZoneInfo("UTC")` from `UTC`.
+            return {_TIME_ZONE: _UTC_ZONE} | struct
     return struct
 
 
@@ -120,7 +129,7 @@ def _dump_utc_datetime(value: datetime) -> _Struct:
 
 def _zone_fields(value: datetime, offset: timedelta) -> _Struct:
     if offset.microseconds:
-        raise ConversionError(f"expected a UTC offset of whole seconds, got {offset}")
+        raise ConversionError("expected a UTC offset of whole seconds")
 
     daylight_saving = value.dst() or timedelta()
     zone = getattr(value.tzinfo, "key", None) or _fixed_zone_name(offset)
@@ -147,7 +156,7 @@ def _load_datetime(struct: _Struct) -> datetime:
         return datetime.combine(day, time_of_day)
 
     seconds = _integer(struct, _UTC_OFFSET) + _integer(struct, _STD_OFFSET)
-    if zone := _find_zone(struct.get(_TIME_ZONE)):
+    if zone := _find_zone(struct):
         # The offset decides between repeated hours, and wins if the sender had other rules.
         for fold in (0, 1):
             value = datetime.combine(day, time_of_day.replace(fold=fold), zone)
@@ -157,10 +166,17 @@ def _load_datetime(struct: _Struct) -> datetime:
     return datetime.combine(day, time_of_day, offset)
 
 
-def _find_zone(name: Any) -> ZoneInfo | None:
-    """Return the zone with this name, unless it is unknown or only a fixed offset."""
+def _find_zone(struct: _Struct) -> ZoneInfo | None:
+    """Return the zone of a DateTime, unless it is unknown or only a fixed offset."""
+    name = struct.get(_TIME_ZONE)
+    if name == _UTC_ZONE and next(iter(struct)) is _TIME_ZONE:  # See `_dump_datetime`.
+        return known_zone(b"UTC")
     if type(name) is not bytes or name.startswith((b"Etc/", b"UTC")):
         return None
+    return known_zone(name)
+
+
+def known_zone(name: bytes) -> ZoneInfo | None:
     # `ZoneInfo` would search files and import packages for any name that a peer sends.
     return _open_zone(name.decode()) if name in _zone_names() else None
 
@@ -242,8 +258,11 @@ def _load_decimal(struct: _Struct) -> Decimal:
 def _struct_conversion(cls: type, dump: Convert, load: Convert, *names: Atom) -> Conversion:
     def checked_dump(value: Any) -> Any:
         if type(value) is not cls:
-            raise wrong_class(cls, value)
-        return dump(value)
+            is_exact = cls is Decimal and type(value) is int  # Such as the sum of no decimals.
+            value = Decimal(value) if is_exact else as_exactly(cls, value)
+        term = dump(value)
+        spend_elements(2 * len(term))
+        return term
 
     def checked_load(term: Any) -> Any:
         if not is_map(term) or term.get(STRUCT) not in names:
@@ -253,7 +272,7 @@ def _struct_conversion(cls: type, dump: Convert, load: Convert, *names: Atom) ->
         except ConversionError:
             raise
         except (ValueError, OverflowError) as error:
-            raise rejected(cls.__name__, error) from None
+            raise rejected(cls.__name__, error, term) from None
 
     shapes = {(STRUCT, name) for name in names}
     return Conversion(cls.__name__, checked_dump, checked_load, {cls}, shapes)

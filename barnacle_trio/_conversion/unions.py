@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from decimal import Decimal
 from itertools import combinations, product
 from types import NoneType
 from typing import Any, Literal, get_args, get_origin
@@ -10,10 +11,11 @@ from typing import Any, Literal, get_args, get_origin
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom
 from .base import MISSING, STRUCT, Conversion, Resolver, Shape, decoded_atom, is_map, shape_of
-from .errors import ConversionError, describe, mismatch, shorten
+from .errors import ConversionError, mismatch, quote, shorten
 from .hints import is_subclass, name_of, union_members
 from .records import get_by_text_key
 from .scalars import from_numpy_scalar
+from .subclasses import built_in_base
 
 _SOME, _NONE, _OK, _ERROR = map(Atom, ("some", "none", "ok", "error"))
 
@@ -127,8 +129,14 @@ class _Union:
 
     def _dump_with_any_member(self, value: Any) -> Any:
         # For example, `float` accepts an int, and `Sequence` a tuple. A `Literal` comes first,
-        # so that -1 stays an int in `float | Literal[-1]`.
-        for member in sorted(self._members, key=lambda member: not member.is_literal):
+        # so that -1 stays an int in `float | Literal[-1]`. The base class of the value comes after
+        # a registered conversion, and `Decimal` after `float`.
+        last_resorts = {built_in_base(type(value)), Decimal}
+
+        def rank(member: Conversion) -> tuple[bool, bool]:
+            return not last_resorts.isdisjoint(member.classes), not member.is_literal
+
+        for member in sorted(self._members, key=rank):
             with suppress(ConversionError):
                 return member.dump(value)
         raise mismatch(self._name, value)
@@ -178,7 +186,7 @@ class _Union:
     def _wrong_tag(self, tag: Any) -> ConversionError:
         if tag is MISSING:
             return ConversionError(f"this field of {self._name} is missing")
-        tags = shorten(", ".join(sorted(describe(shape[-1]) for shape in self._by_tag)))
+        tags = shorten(", ".join(sorted(quote(shape[-1]) for shape in self._by_tag)))
         return mismatch(f"one of {tags}", tag)
 
 

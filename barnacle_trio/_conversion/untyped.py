@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from enum import Enum
 from types import NoneType
 from typing import Any
 
 from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Atom, Map
 from . import structs
-from .base import Conversion, Convert, is_struct, refusing_cycles, shape_of
+from .base import Conversion, Convert, is_struct, shape_of
+from .budget import counted, tracking_references
 from .containers import MAP_SET, convert_items, dump_dict, dump_map_set, load_dict, load_map_set
 from .errors import ConversionError, describe, mismatch
 from .scalars import (
@@ -19,6 +21,7 @@ from .scalars import (
     from_numpy_scalar,
     load_str,
 )
+from .subclasses import built_in_base
 
 _BYTES = Atom("$bytes")
 _RESERVED_ATOMS = frozenset({_BYTES, *NON_FINITE_FLOATS, *map(Atom, ("nil", "true", "false"))})
@@ -33,24 +36,32 @@ def _dump(value: Any) -> Any:
         return _DUMPS[kind](value)
     if type(scalar := from_numpy_scalar(value)) is not kind:
         return _dump(scalar)
+
+    base = built_in_base(kind)
+    if base is None or isinstance(value, Enum | tuple):
+        advice = "annotate it, or convert it to a built-in type"
+    else:
+        advice = f"annotate it as {base.__name__}"
     raise ConversionError(
         f"{describe(value)} cannot be sent under Any, because the receiver could not restore its "
-        "type: annotate it, or convert it to a built-in type"
+        f"type: {advice}"
     )
 
 
 def _dump_atom(value: Atom) -> Atom:
     if value in _RESERVED_ATOMS:
-        raise ConversionError(f"{value!r} has a special meaning under Any: annotate it as Atom")
+        raise ConversionError("this atom has a special meaning under Any: annotate it as Atom")
     return value
 
 
 def _dump_key(key: Any) -> Any:
-    if type(key) is Atom:
+    term = key if type(key) is Atom else _dump(key)
+    if type(term) is Atom:  # The terms of NaN and infinity are atoms too.
+        name = "Atom" if term is key else "float"
         raise ConversionError(
-            f"{describe(key)} would arrive as str under Any: annotate the dict as dict[Atom, ...]"
+            f"this {name} would arrive as str under Any: annotate the dict as dict[{name}, ...]"
         )
-    return _dump(key)
+    return term
 
 
 def _load(term: Any) -> Any:
@@ -88,9 +99,9 @@ _DUMPS: dict[type, Convert] = {
     bytes: lambda value: (_BYTES, value),
     float: dump_float,
     Atom: _dump_atom,
-    list: refusing_cycles(lambda value: convert_items(_dump, value)),
-    tuple: lambda value: tuple(convert_items(_dump, value)),
-    dict: refusing_cycles(lambda value: dump_dict(_dump_key, _dump, value)),
+    list: tracking_references(lambda value: convert_items(_dump, counted(value))),
+    tuple: tracking_references(lambda value: tuple(convert_items(_dump, counted(value)))),
+    dict: tracking_references(lambda value: dump_dict(_dump_key, _dump, value)),
     set: lambda value: dump_map_set(_dump, value),
     **{cls: conversion.dump for cls, conversion in structs.CONVERSIONS.items()},
 }

@@ -9,6 +9,7 @@ from typing import Any
 
 import trio
 
+from barnacle_trio._conversion.api import within_limits
 from barnacle_trio._errors import ConfigurationError, RemoteError
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import Level
@@ -93,13 +94,20 @@ class Caller:
         """Return whether a call with the option ``node`` needs no new connection."""
         return node is None or node in self.host.peers or node == self.host.name
 
+    def dump_request(
+        self, definition: Definition, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Return the term for a call. Raises `TypeError`, `ConversionError` or `EncodeError`."""
+        limits = self.host.processes.signals.limits
+        return within_limits(limits, definition.signature.dump_request, args, kwargs)
+
     async def run(
         self, function: RemoteFunction[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
         """Call a function, and return its result; see `Node.run`."""
         definition = call_definition(function, "run")
         options = options_of(function)
-        request = definition.signature.dump_request(args, kwargs)
+        request = self.dump_request(definition, args, kwargs)
 
         span = start_client_span(definition.name, request)
         try:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from barnacle_trio._conversion.api import Style, converter_for
+from barnacle_trio._conversion.api import Style, converter_for, within_limits
 from barnacle_trio._errors import RemoteError, printable
 from barnacle_trio._execution.failure import (
     DETAILS_LIMITS,
@@ -181,7 +181,7 @@ def _is_sent(name: str) -> bool:
 
 def _dump(value: Any, annotation: Any, position: str) -> Any:
     try:
-        return converter_for(annotation, "elixir").dump(value)
+        return within_limits(DETAILS_LIMITS, converter_for(annotation, "elixir").dump, value)
     except ValueError as error:
         raise ValueError(f"{position}: {error}") from None
 

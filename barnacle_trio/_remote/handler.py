@@ -88,7 +88,9 @@ def prepare(
         handler = in_process(_ProcessHandler(definition, implementation, options, node, limits))
         default = usable_cores()
     else:
-        handler = decorate(implementation, partial(_create_handler, definition, options, node))
+        handler = decorate(
+            implementation, partial(_create_handler, definition, options, node, limits)
+        )
         # Only calls that wait can form a batch, and with 100 slots hardly any would.
         default = DEFAULT_ASYNC_CONCURRENCY if runs_async and options.batch is None else 1
 
@@ -129,9 +131,13 @@ def _check_wrapper(
 
 
 def _create_handler(
-    definition: Definition, options: ServeOptions, node: str, function: Callable[..., Any]
+    definition: Definition,
+    options: ServeOptions,
+    node: str,
+    limits: Limits,
+    function: Callable[..., Any],
 ) -> Handler:
-    invoker = Invoker(definition, function, options, node)
+    invoker = Invoker(definition, function, options, node, limits)
     return invoker.create_handler(is_async=_is_async(definition, function))
 
 
@@ -212,7 +218,7 @@ def _load_handler(pickled: bytes) -> Handler:
     function = definition.function if implementation is None else implementation
     options = ServeOptions(batch, wrapper=definition.find_in_module() if has_wrapper else None)
 
-    handler = _create_handler(definition, options, node, function)
+    handler = _create_handler(definition, options, node, limits, function)
     if definition.signature.is_stream:
         return handler
     if (batch or 1) > 1:

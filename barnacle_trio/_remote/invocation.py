@@ -13,8 +13,9 @@ from typing import Any, Self
 
 import trio
 
-from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.item_buffer import check_yields_items
+from barnacle_trio.etf import Limits
 from .batches import Arguments, call_as_batch, call_with_lists, split_results
 from .function import Definition, ServeOptions
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
@@ -26,12 +27,18 @@ class Invoker:
     """What all calls of one served function share."""
 
     def __init__(
-        self, definition: Definition, function: Callable[..., Any], options: ServeOptions, node: str
+        self,
+        definition: Definition,
+        function: Callable[..., Any],
+        options: ServeOptions,
+        node: str,
+        limits: Limits,
     ) -> None:
         self.definition = definition
         self.name = definition.label
         self.signature = definition.signature
         self.node = node
+        self._limits = limits
         self._is_declaration = function is definition.function and options.batch is None
         self._takes_batches = (options.batch or 1) > 1
 
@@ -67,7 +74,7 @@ class Invoker:
     def dump(self, value: Any) -> Any:
         """Return the term for a result, or for an item of a stream."""
         try:
-            return self.signature.dump_result(value)
+            return within_limits(self._limits, self.signature.dump_result, value)
         except ConversionError as error:
             raise error from None
 

@@ -21,7 +21,7 @@ from barnacle_trio._util.background import open_background
 from barnacle_trio._util.blocks import Block
 from barnacle_trio.etf import EncodeError
 from .caller import Caller, call_definition, load_result
-from .directory import Directory, NotServedError
+from .directory import NotServedError
 from .function import CallOptions, Definition, options_of
 from .tracing import end_span, record_worker, start_client_span
 
@@ -48,7 +48,7 @@ async def _open_calls(
 
     with caller.route(options.node) as route:
         get_submitter = partial(route.submitter, definition)
-        create_feeder = partial(_CallFeeder, get_submitter, definition, options, caller.directory)
+        create_feeder = partial(_CallFeeder, get_submitter, definition, options, caller)
         async with open_jobs(create_feeder, arguments) as results:
             yield results
 
@@ -65,12 +65,12 @@ class _CallFeeder(Feeder):
         get_submitter: Callable[[], Submitter],
         definition: Definition,
         options: CallOptions,
-        directory: Directory,
+        caller: Caller,
     ) -> None:
         super().__init__(get_submitter, options.policy)
         self._definition = definition
         self._options = options
-        self._directory = directory
+        self._caller = caller
         # When the clock of each unfinished call started, and its span. The earliest comes first.
         self._calls: OrderedDict[PendingJob, tuple[float, Any]] = OrderedDict()
         self._last_progress = -math.inf  # When a call last went to a worker, or ended there.
@@ -99,7 +99,7 @@ class _CallFeeder(Feeder):
                     continue
 
                 self._submitter.cancel(job)
-                error = self._directory.timeout_error(self._definition, self._options)
+                error = self._caller.directory.timeout_error(self._definition, self._options)
                 self.job_done(job, Job(job.argument, error=error), 0)
             await trio.sleep_until(next_deadline)
 
@@ -119,7 +119,7 @@ class _CallFeeder(Feeder):
 
         span = None
         try:
-            request = self._definition.signature.dump_request([argument], {})
+            request = self._caller.dump_request(self._definition, [argument], {})
             span = start_client_span(self._definition.name, request)
             job = self._submitter.create_job(self, self, request, self._policy)
         except BaseException as error:

@@ -35,7 +35,7 @@ def open_stream(
             f"use `await node.run({name}, ...)`"
         )
 
-    request = definition.signature.dump_request(args, kwargs)
+    request = caller.dump_request(definition, args, kwargs)
     return StreamBlock(RemoteStream(caller, definition, options_of(function), request))
 
 

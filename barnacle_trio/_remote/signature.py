@@ -9,7 +9,13 @@ from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, NamedTuple
 
-from barnacle_trio._conversion.api import ConversionError, Style, converter_for
+from barnacle_trio._conversion.api import (
+    ConversionError,
+    DefaultsToNone,
+    Style,
+    converter_for,
+    namespace_of,
+)
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import signature_of
@@ -58,6 +64,11 @@ class Signature:
         self.is_async_stream = origin in _ASYNC_ITERATORS
         if self.is_stream:
             self._result = self._slot("item", self._item_type(result))
+        elif origin is abc.Iterable:  # A declaration could mean a stream as well as a list.
+            raise ConfigurationError(
+                f"{name}() does not yield, so its result cannot be an Iterable: annotate it as "
+                "list[...], or as Iterator[...] for a stream"
+            )
         else:
             self._result = self._slot("result", result)
 
@@ -71,7 +82,7 @@ class Signature:
         # Python 3.12 before 3.12.4 does not find the `T` of `def first[T](...)` by itself.
         type_parameters = {p.__name__: p for p in getattr(function, "__type_params__", ())}
         try:
-            return typing.get_type_hints(
+            hints = typing.get_type_hints(
                 function, localns=type_parameters or None, include_extras=True
             )
         except Exception as error:
@@ -80,8 +91,12 @@ class Signature:
                 "run time: define or import the types at the top level of the module, and not "
                 "under TYPE_CHECKING"
             ) from error
+        namespace = namespace_of(function)  # A recursive alias still contains its own name.
+        return {name: namespace.defer_names(hint) for name, hint in hints.items()}
 
     def _add_parameter(self, parameter: Parameter, annotation: Any) -> None:
+        if parameter.default is None:
+            annotation = DefaultsToNone(annotation)
         slot = self._slot(parameter.name, annotation)
         if parameter.kind is Parameter.VAR_POSITIONAL:
             self._extra_positional = slot

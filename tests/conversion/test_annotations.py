@@ -4,7 +4,7 @@ import pickle  # noqa: TID251
 import subprocess
 import sys
 import typing
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, make_dataclass
 from types import ModuleType
 from typing import Annotated, Any, NewType, TypeVar
@@ -38,6 +38,12 @@ type Endless = Endless | int
 @dataclass
 class Box[T]:
     content: "T"
+
+class Reply[T](TypedDict):
+    data: "T"
+
+class Replies[T](Reply[list[T]]):
+    first: "T"
 """
 
 
@@ -65,20 +71,21 @@ def test_aliases_from_typing():
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="it needs the type statement")
 def test_type_statements():
-    names = {"dataclass": dataclass, "__name__": __name__}
+    names = {"dataclass": dataclass, "TypedDict": typing.TypedDict, "__name__": __name__}
     exec(TYPE_STATEMENTS, names)  # noqa: S102
 
     assert_arrives({"a": [1, None, {"b": "c"}]}, names["Json"])
     assert_arrives([Point(1, 2), [[Point(3, 4)]]], names["Nested"][Point])
     assert_arrives(1.5, names["Number"] | int | None)
     assert_arrives(names["Box"](Point(1, 2)), names["Box"][Point])
+    assert_arrives({"data": [Point(1, 2)], "first": Point(1, 2)}, names["Replies"][Point])
     assert dump_error([[1.5]], names["Json"]).startswith("[0][0]: expected ")
     assert "infinitely recursive" in annotation_error(names["Endless"])
 
 
 @pytest.mark.parametrize(
     "annotation",
-    [Callable[[], int], Iterable[int], type[int], "Point", list["Point"], dict[str], 5, [int]],
+    [Callable[[], int], Iterator[int], type[int], "Point", list["Point"], dict[str], 5, [int]],
     ids=str,
 )
 def test_unsupported_annotation_is_refused(annotation):
@@ -120,7 +127,7 @@ def test_registered_type_is_sent_as_another_type(celsius):
     assert to_term([celsius(1.5)], list[celsius]) == [1.5]
     assert_arrives([celsius(1.5), "a", None], list[celsius | str | None])
     assert load_error([-300], list[celsius]) == "[0]: invalid Celsius: ValueError: too cold"
-    assert dump_error(1.5, celsius) == "expected Celsius, got 1.5"
+    assert dump_error(1.5, celsius) == "expected Celsius, got a float"
     assert "look alike" in annotation_error(celsius | float)
     assert "annotate it" in dump_error(celsius(1.5), Any)
 
@@ -158,7 +165,7 @@ def test_error_keeps_its_position_in_a_pickle():
     with pytest.raises(ConversionError) as caught:
         from_term([b"a"], list[int])
     copy = pickle.loads(pickle.dumps(caught.value.within("ids")))  # noqa: S301
-    assert str(copy) == 'ids[0]: expected int, got "a"'
+    assert str(copy) == "ids[0]: expected int, got a string"
 
 
 def test_libraries_are_imported_only_when_needed():
@@ -173,8 +180,8 @@ def test_libraries_are_imported_only_when_needed():
     assert printed.splitlines() == ["[]"]
 
 
-def test_message_shows_no_part_of_a_long_string():
-    assert load_error(b"sk-" + b"7" * 61, int) == "expected int, got a string of 64 characters"
+def test_position_shows_no_part_of_a_long_key():
+    assert load_error({b"sk-" + b"7" * 61: []}, dict[str, int]).startswith("[a string]: expected")
 
 
 def test_conversion_works_while_another_thread_imports_a_library(monkeypatch):

@@ -52,6 +52,12 @@ def test_annotated_dtype_is_checked():
         assert round_trip(array, annotation).dtype == array.dtype
 
 
+def test_integer_classes_of_one_size_are_interchangeable():
+    assert round_trip(np.ones(1, np.longlong), NDArray[np.int64]).tolist() == [1]
+    assert round_trip(np.ones(1, np.longlong), NDArray[np.longlong]).tolist() == [1]
+    assert "array of int64" in dump_error(np.ones(1, np.ulonglong), NDArray[np.int64])
+
+
 def test_bytes_from_nx_are_accepted_as_booleans():
     term = atom_map(type=U8, shape=(2,), data=b"\x00\x01")
     assert from_term(term, NDArray[np.bool_]).tolist() == [False, True]

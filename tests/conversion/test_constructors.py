@@ -3,9 +3,9 @@
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import attrs
 import numpy as np
@@ -13,6 +13,7 @@ import pydantic
 import pytest
 
 from barnacle_trio import to_term
+from barnacle_trio._conversion.record_classes import inspect_record
 from tests.conversion.values import assert_arrives, dump_error, round_trip
 
 Hashed = Annotated[str, pydantic.AfterValidator(lambda password: f"hash of {password}")]
@@ -76,6 +77,43 @@ class Credentials:
     password: Hashed
 
 
+class Cents:
+    def __get__(self, instance, owner):
+        return 0 if instance is None else instance.cents
+
+    def __set__(self, instance, value):
+        instance.cents = value * 100
+
+
+@dataclass
+class Described:
+    amount: int = Cents()
+
+
+@dataclass
+class Assigned:
+    password: str
+
+    def __setattr__(self, name, value):
+        object.__setattr__(self, name, f"hash of {value}")
+
+
+class Money(pydantic.BaseModel, str_to_lower=True):
+    currency: str = "EUR"
+
+
+class Code(pydantic.BaseModel):
+    text: Annotated[str, pydantic.StringConstraints(strip_whitespace=True)] = " a"
+
+
+class Event(pydantic.BaseModel):
+    payload: pydantic.Json[Any]
+
+
+class Setting(pydantic.BaseModel):
+    value: int | str = pydantic.Field("1", union_mode="left_to_right")
+
+
 @pytest.mark.parametrize(
     ("value", "position"),
     [
@@ -87,6 +125,12 @@ class Credentials:
         (Upload(data=b"WVdKalpBPT0="), "[0].data"),
         (Aliased(Amount=1), "[0].amount"),
         (Credentials("secret"), "[0].password"),
+        (Described(1), "[0].amount"),
+        (Assigned("secret"), "[0].password"),
+        (Money(), "[0].currency"),
+        (Code(), "[0].text"),
+        (Event(payload='"123"'), "[0].payload"),
+        (Setting(), "[0].value"),
         (pydantic.RootModel[Hashed]("secret"), "[0]"),
     ],
     ids=lambda item: type(item).__name__,
@@ -96,6 +140,17 @@ def test_value_that_would_change_is_refused(value, position):
     assert message.startswith(f"{position}: this value would change")
     assert "secret" not in message
     assert "would change" in dump_error(value, type(value), "gleam")
+
+
+def test_value_that_the_receiver_could_not_rebuild_is_refused():
+    assert "receiver could not rebuild" in dump_error(Event(payload="[1]"), Event)
+
+
+def test_generated_methods_need_no_check():
+    mutable = attrs.make_class("Mutable", ["x"], on_setattr=attrs.setters.validate)
+    frozen = attrs.make_class("Frozen", ["x"], frozen=True, slots=True)
+    slotted = make_dataclass("Slotted", ["x"], frozen=True, slots=True)
+    assert not any(inspect_record(cls).may_change_fields for cls in (mutable, frozen, slotted))
 
 
 def test_check_leaves_the_original_unchanged():

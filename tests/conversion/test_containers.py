@@ -3,14 +3,13 @@
 import collections
 import math
 import sys
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import Any
 
 import pytest
 
 from barnacle_trio import Atom, etf, from_term, to_term
 from tests.conversion.values import (
-    Pair,
     Point,
     State,
     assert_arrives,
@@ -53,7 +52,7 @@ def test_abstract_container_arrives_as_built_in_type():
     assert round_trip(range(2), Sequence[int]) == [0, 1]
     assert type(round_trip(collections.Counter("a"), Mapping[str, int])) is dict
     assert round_trip({"a": 1}.keys(), Set[str]) == {"a"}
-    assert dump_error("abc", Sequence[str]) == 'expected Sequence, got "abc"'
+    assert dump_error("abc", Sequence[str]) == "expected Sequence, got a string"
 
 
 @pytest.mark.parametrize(
@@ -62,11 +61,9 @@ def test_abstract_container_arrives_as_built_in_type():
         ((1,), list[int]),
         ([1], tuple[int]),
         ((1, 2), tuple[int]),
-        (Pair(1, "a"), tuple[int, str]),
         (frozenset({1}), set[int]),
         ([1], set[int]),
         ([1], dict[str, int]),
-        (collections.defaultdict(int), dict[str, int]),
     ],
     ids=repr,
 )
@@ -77,16 +74,16 @@ def test_other_container_is_refused(value, annotation):
 
 def test_errors_have_positions():
     annotation = dict[str, tuple[int, list[int]]]
-    assert load_error({b"a": (1, [2, 2.5])}, annotation) == '["a"][1][1]: expected int, got 2.5'
-    assert dump_error({1: (1, [])}, annotation) == "<key>: expected str, got 1"
-    assert dump_error([{1}], list[set[str]]) == "[0].<member>: expected str, got 1"
+    assert load_error({b"a": (1, [2, 2.5])}, annotation) == '["a"][1][1]: expected int, got a float'
+    assert dump_error({1: (1, [])}, annotation) == "<key>: expected str, got an integer"
+    assert dump_error([{1}], list[set[str]]) == "[0].<member>: expected str, got an integer"
 
 
 def test_keys_that_collide_are_refused():
     assert "equal to" in load_error({Atom("a"): 1, b"a": 2}, dict[str, int])
     assert "equal to" in load_error(etf.Map([(1, 1), (1.0, 2)]))
     assert "equal to" in load_error(struct("MapSet", map=etf.Map([(1, []), (True, [])])))
-    assert "the same term" in dump_error({float("nan"): 1, float("nan"): 2})
+    assert "the same term" in dump_error({float("nan"): 1, float("nan"): 2}, dict[float, int])
 
 
 def test_unhashable_key_is_refused():
@@ -130,6 +127,25 @@ def test_atom_that_would_change_under_any_is_refused(value):
 
 def test_infinity_atom_is_a_float_under_any():
     assert from_term(Atom("infinity")) == math.inf
+
+
+@pytest.mark.parametrize("key", [math.inf, -math.inf, math.nan])
+@pytest.mark.parametrize("annotation", [Any, dict, dict[Any, int]], ids=str)
+def test_key_that_is_not_finite_needs_an_annotation(key, annotation):
+    assert "as dict[float, ...]" in dump_error({0.5: 3, key: 7}, annotation)
+    assert_arrives({0.5: 3, key: 7}, dict[float, int])
+
+
+@pytest.mark.parametrize("annotation", [Collection[int], Iterable[int]], ids=str)
+def test_collection_arrives_as_list(annotation):
+    for value in ([1], (1,), {1}, range(1, 2), {1: "a"}.keys()):
+        assert round_trip(value, annotation) == [1]
+    assert "pass its keys()" in dump_error({1: "a"}, annotation)
+    assert dump_error(b"a", annotation).startswith("expected ")
+
+
+def test_iterable_accepts_generator():
+    assert round_trip((number for number in (1, 2)), Iterable[int]) == [1, 2]
 
 
 def test_improper_list_is_refused():

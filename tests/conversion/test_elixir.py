@@ -3,6 +3,7 @@
 import math
 import subprocess
 from datetime import UTC, date, datetime, time, timedelta, timezone
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -83,6 +84,35 @@ def test_elixir_functions_accept_our_structs(evaluate):
         [1, 2, 3, 4],
         (True, True, True),
     ]
+
+
+def test_elixir_accepts_what_only_python_distinguishes(evaluate):
+    code = """
+        {utc, repeated} = input
+        {
+          utc == ~U[2026-01-02 00:00:00.000000Z],
+          NaiveDateTime.to_iso8601(repeated),
+          NaiveDateTime.diff(repeated, ~N[2026-10-25 02:00:00]),
+          ~U[2026-01-02 00:00:00Z]
+        }
+    """
+    utc = datetime(2026, 1, 2, tzinfo=ZoneInfo("UTC"))
+    repeated = datetime.combine(date(2026, 10, 25), time(2, 30, fold=1))
+    *results, from_elixir = from_term(evaluate(code, to_term((utc, repeated))))
+    assert results == [True, "2026-10-25T02:30:00.000000", 1800]
+    assert from_elixir.tzinfo is UTC
+
+
+@pytest.mark.parametrize("recent", [True], ids=["recent"])
+def test_days_of_a_duration_are_seconds(evaluate):
+    code = """
+        {
+          try do Date.shift(~D[2026-01-02], input) rescue ArgumentError -> :refused end,
+          Date.add(~D[2026-01-02], div(input.second, 86_400))
+        }
+    """
+    result = from_term(evaluate(code, to_term(timedelta(days=3))))
+    assert result == (Atom("refused"), date(2026, 1, 5))
 
 
 def test_elixir_values_arrive(evaluate, recent):

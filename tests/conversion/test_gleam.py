@@ -96,9 +96,11 @@ def test_fields_can_be_added_at_the_end():
 
 def test_other_forms_are_refused():
     assert load_error(None, int | None, "gleam") == "expected an Option for int | None, got None"
-    assert load_error(1, int | Closed, "gleam") == "expected a Result for int | Closed, got 1"
+    assert (
+        load_error(1, int | Closed, "gleam") == "expected a Result for int | Closed, got an integer"
+    )
     assert "with the tag pair" in load_error(POINT, Pair, "gleam")
-    assert load_error((Atom("point"), 1, b"a"), Point, "gleam") == 'y: expected int, got "a"'
+    assert load_error((Atom("point"), 1, b"a"), Point, "gleam") == "y: expected int, got a string"
     assert "expected a Set" in load_error([1], set[int], "gleam")
     assert "Gleam has no NaN" in dump_error(math.nan, float, "gleam")
 

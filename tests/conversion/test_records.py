@@ -5,11 +5,24 @@ from __future__ import annotations
 from collections import namedtuple
 from dataclasses import KW_ONLY, InitVar, dataclass, field, make_dataclass
 from decimal import Decimal
-from typing import Annotated, ClassVar, Final, Generic, NotRequired, Required, TypedDict, TypeVar
+from typing import (
+    Annotated,
+    ClassVar,
+    Final,
+    Generic,
+    NamedTuple,
+    NotRequired,
+    Required,
+    Self,
+    TypedDict,
+    TypeVar,
+)
 
 import attrs
 import pydantic
 import pytest
+from pydantic.alias_generators import to_camel
+from typing_extensions import TypeAliasType
 
 from barnacle_trio import Atom, from_term, to_term
 from tests.conversion.values import (
@@ -150,7 +163,7 @@ def test_unknown_fields_are_ignored_and_missing_fields_take_defaults():
 
 def test_errors_have_positions():
     lines = [to_term(Line("fig", Decimal(1)), Line), atom_map(item=b"fig", price=b"abc")]
-    message = 'lines[1].price: expected Decimal, got "abc"'
+    message = "lines[1].price: expected Decimal, got a string"
     assert load_error(atom_map(id=1, lines=lines), Order) == message
     assert dump_error(Order(1, [Line("fig", Decimal(1)), Line("fig", "abc")]), Order) == message
     assert load_error(atom_map(x=1), Point) == "y: this field of Point is missing"
@@ -218,8 +231,11 @@ def test_generic_model_accepts_instance_without_type_arguments():
 
 
 def test_type_arguments_are_checked():
-    assert dump_error(TextBox(1), TextBox) == "content: expected str, got 1"
-    assert dump_error(Labelled([1], 2), Labelled[int, str]) == "content[0]: expected str, got 1"
+    assert dump_error(TextBox(1), TextBox) == "content: expected str, got an integer"
+    assert (
+        dump_error(Labelled([1], 2), Labelled[int, str])
+        == "content[0]: expected str, got an integer"
+    )
 
 
 def test_fields_without_annotations_are_any():
@@ -233,6 +249,105 @@ def test_local_class_can_refer_to_itself():
         next: Link | None
 
     assert_arrives(Link(Link(None)), Link)
+
+
+def test_annotations_that_are_not_fields_need_not_be_defined():
+    class Mixin:
+        session: Missing  # noqa: F821
+
+    @dataclass
+    class Logged(Mixin):
+        log: ClassVar[Missing]  # noqa: F821
+        count: int
+
+    class Failed(Exception):
+        log: ClassVar[Missing]  # noqa: F821
+        count: int = 1
+
+    assert_arrives(Logged(1), Logged)
+    assert to_term(Failed(), Failed, style="gleam") == (Atom("failed"), 1)
+
+
+@both_styles
+def test_self_is_the_annotated_class(style):
+    @dataclass
+    class Branch:
+        children: list[Self]
+        sibling: Annotated[Self, "documentation"] | None = None
+
+    @dataclass
+    class Twig(Branch):
+        length: int = 1
+
+    class Comment(pydantic.BaseModel):
+        replies: list[Self]
+
+    assert_arrives(Twig([Twig([])], Twig([])), Twig, style)
+    assert_arrives(Comment(replies=[Comment(replies=[])]), Comment, style)
+
+
+Shapes = Point | list["Shapes"] | None
+Named = TypeAliasType("Named", "Point | list[Named]")
+
+
+def test_recursive_alias_without_type_statement():
+    @dataclass
+    class Drawing:
+        shapes: Shapes
+
+    assert_arrives(Drawing([None, [[[Point(1, 2)]]]]), Drawing)
+    assert dump_error(Drawing([[[1]]]), Drawing).startswith("shapes[0][0][0]: expected")
+    assert "TypeAliasType" in annotation_error(Shapes)
+    assert_arrives([[[Point(1, 2)]]], Named)
+
+
+@dataclass
+class Note:
+    text: str = None
+
+
+@attrs.define
+class AttrsNote:
+    text: str = None
+
+
+class TupleNote(NamedTuple):
+    text: str = None
+
+
+class ModelNote(pydantic.BaseModel):
+    text: str = None
+
+
+@pydantic.dataclasses.dataclass
+class ValidatedNote:
+    text: str = pydantic.Field(None)
+
+
+@pytest.mark.parametrize("cls", [Note, AttrsNote, TupleNote, ModelNote, ValidatedNote])
+def test_field_accepts_none_if_that_is_its_default(cls):
+    assert_arrives([cls(), cls(text="a")], list[cls])
+    assert to_term(cls(), cls) == atom_map(text=None)
+    assert to_term(cls(text="a"), cls, style="gleam")[1] == b"a"
+    assert dump_error(cls(), cls, "gleam") == "text: expected str, got None"
+
+
+def test_default_of_none_leaves_nil_to_a_type_that_has_it():
+    cls = make_dataclass("Flag", [("name", Atom, None)])
+    assert_arrives(cls(Atom("nil")), cls)
+    assert dump_error(cls(), cls) == "name: expected Atom, got None"
+
+
+def test_pydantic_dataclass_with_aliases():
+    @pydantic.dataclasses.dataclass(config={"alias_generator": to_camel})
+    class Row:
+        first_name: str
+        class_: str = pydantic.Field(alias="class")
+        size: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("n", "count"))
+
+    row = Row(**{"firstName": "Ann", "class": "a", "count": 2})
+    assert_arrives(row, Row)
+    assert to_term(row, Row) == atom_map(first_name=b"Ann", class_=b"a", size=2)
 
 
 def test_unresolved_annotation_is_refused():

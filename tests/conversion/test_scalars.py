@@ -24,12 +24,6 @@ from tests.conversion.values import (
     struct,
 )
 
-Size = enum.IntEnum("Size", {"BIG": 3})
-
-
-class Name(str):
-    pass
-
 
 class Autumn(tzinfo):
     """A zone in which every wall time occurs twice."""
@@ -62,12 +56,20 @@ def test_nothing_is_coerced(value, annotation):
     assert load_error(value, annotation).startswith("expected ")
 
 
-@pytest.mark.parametrize(
-    ("value", "annotation"),
-    [(Name("a"), str), (Size.BIG, int), (datetime(2026, 1, 2, tzinfo=UTC), date)],
-)
-def test_subclass_is_refused(value, annotation):
-    assert f"it would arrive as {annotation.__name__}" in dump_error(value, annotation)
+def test_datetime_is_not_a_date():
+    assert "it would arrive as date" in dump_error(datetime(2026, 1, 2, tzinfo=UTC), date)
+
+
+def test_decimal_accepts_integer():
+    assert repr(round_trip(sum([]), Decimal)) == "Decimal('0')"
+    assert repr(round_trip(0, Decimal | float)) == "0.0"
+    assert dump_error(True, Decimal).startswith("expected Decimal")
+
+
+def test_literal_accepts_numpy_scalars():
+    assert repr(round_trip(np.array(["cat"])[0], Literal["cat", "dog"])) == "'cat'"
+    assert repr(round_trip(np.int64(1), Literal[0, 1])) == "1"
+    assert dump_error(np.bool_(True), Literal[0, 1]).startswith("expected Literal")
 
 
 def test_float_accepts_equal_integer():
@@ -90,7 +92,7 @@ def test_invalid_text_is_refused():
     assert "charlist" in load_error([104, 105], str)
     assert "charlist" in load_error([], str)
     assert dump_error(["a\udcffb"]).startswith(
-        '[0]: expected str without lone surrogates, got "a\\udcffb"'
+        "[0]: expected str without lone surrogates, got a string"
     )
     assert load_error(b"x" * 36, UUID).startswith("expected UUID")
 
@@ -103,7 +105,7 @@ def test_atom_arrives(name):
 def test_enum_is_lower_case_atom():
     assert to_term(State.PAID_IN_FULL, State) is Atom("paid_in_full")
     assert load_error(Atom("lost"), State) == (
-        "expected State, got Atom('lost'): send one of the atoms open, paid_in_full"
+        "expected State, got an atom: send one of the atoms open, paid_in_full"
     )
 
 
@@ -148,8 +150,21 @@ def test_repeated_hour_keeps_its_instant(fold):
     assert (term[Atom("utc_offset")], term[Atom("std_offset")]) == (3600, 3600 * (1 - fold))
 
 
+def test_local_time_in_repeated_hour_keeps_its_fold():
+    first = datetime.combine(date(2026, 10, 25), time(2, 30))
+    second = first.replace(fold=1)
+    for value in (first, second, second.time()):
+        assert_arrives(value, type(value))
+    assert to_term(second) == to_term(first) | {Atom("fold"): 1}
+
+
+def test_both_kinds_of_utc_arrive_as_themselves_in_equal_terms():
+    fixed, named = (datetime(2026, 1, 2, tzinfo=zone) for zone in (UTC, ZoneInfo("UTC")))
+    assert_arrives([fixed, named])
+    assert to_term(fixed) == to_term(named)
+
+
 def test_times_that_elixir_cannot_represent_are_refused():
-    assert "fold=1" in dump_error(datetime(2026, 1, 2, fold=1))  # noqa: DTZ001
     assert "time zone" in dump_error(time(1, tzinfo=UTC))
     zone = timezone(timedelta(microseconds=1))
     assert "whole seconds" in dump_error(datetime(2026, 1, 2, tzinfo=zone))
@@ -165,7 +180,7 @@ def test_timedelta_arrives(value):
     [
         (date.min, "year", 0, "invalid date"),
         (date.min, "year", 2**80, "invalid date"),
-        (date.min, "day", True, "day: expected int, got True"),
+        (date.min, "day", True, "day: expected int, got a Boolean"),
         (date.min, "calendar", Atom("Elixir.Cldr.Coptic"), "calendar: expected Calendar.ISO"),
         (date.min, "__struct__", Atom("Elixir.DateTime"), "expected date, got the struct"),
         (time.min, "microsecond", 5, "microsecond: expected"),

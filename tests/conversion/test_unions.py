@@ -85,15 +85,15 @@ def test_literal_field_tells_records_apart():
 def test_errors_name_the_literal_field():
     assert load_error(atom_map(value=1), Number | Sum).startswith("kind: this field of")
     assert load_error(atom_map(kind=b"x"), Number | Sum) == (
-        'kind: expected one of "number", "sum", "total", got "x"'
+        'kind: expected one of "number", "sum", "total", got a string'
     )
 
 
 def test_errors_within_a_member_keep_their_position():
-    assert dump_error(Point(1, "a"), Point | int | None) == 'y: expected int, got "a"'
-    assert load_error([1, b"a"], list[int] | int) == '[1]: expected int, got "a"'
+    assert dump_error(Point(1, "a"), Point | int | None) == "y: expected int, got a string"
+    assert load_error([1, b"a"], list[int] | int) == "[1]: expected int, got a string"
     assert dump_error({"event": "stopped", "code": ""}, Started | Stopped).startswith("code: ")
-    assert load_error(2.5, int | str) == "expected int | str, got 2.5"
+    assert load_error(2.5, int | str) == "expected int | str, got a float"
 
 
 def test_members_accept_what_they_accept_alone():
@@ -113,8 +113,8 @@ def test_error_deep_in_a_recursive_union_needs_no_backtracking():
     value, term = Number("a"), atom_map(kind=b"number", value=b"a")
     for _ in range(60):
         value, term = Sum((value,)), atom_map(kind=b"sum", terms=[term])
-    assert dump_error(value, Number | Sum).endswith('value: expected int, got "a"')
-    assert load_error(term, Number | Sum).endswith('value: expected int, got "a"')
+    assert dump_error(value, Number | Sum).endswith("value: expected int, got a string")
+    assert load_error(term, Number | Sum).endswith("value: expected int, got a string")
 
 
 def test_literal_is_preferred_to_a_member_that_would_convert_it():
@@ -127,6 +127,6 @@ def test_literal_beside_its_own_type_is_accepted():
 
 def test_typed_dict_with_unknown_tag_is_refused_without_trying_each_member():
     assert dump_error({"event": "paused"}, Started | Stopped) == (
-        'event: expected one of "started", "stopped", got "paused"'
+        'event: expected one of "started", "stopped", got a string'
     )
     assert dump_error({}, Started | Stopped).startswith("event: this field of")

@@ -1,0 +1,117 @@
+"""Stops a conversion as soon as its term exceeds the node's limits.
+
+A small value can have a huge term: it may refer to one object many times, or be a `range`. The
+budget counts less than the encoder does, so it refuses nothing that the encoder would accept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from barnacle_trio.etf import EncodeError, Limits
+from barnacle_trio.etf._encode import too_large_error
+from barnacle_trio.etf._errors import too_many_elements
+from .errors import ConversionError
+
+T = TypeVar("T")
+
+NO_LIMITS = Limits(max_bytes=2**62, max_elements=2**62)
+
+# Shorter binaries are not counted, to save time. The limit on elements bounds their number.
+MIN_COUNTED_BYTES = 64
+# Smaller terms are converted again for each reference, which is cheaper than keeping them all.
+_MIN_REUSED_ELEMENTS = 1000
+
+
+class _Budget:
+    """The state of converting one message."""
+
+    __slots__ = ("bytes", "elements", "finished", "in_progress", "limits")
+
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
+        self.elements = limits.max_elements  # What remains.
+        self.bytes = limits.max_bytes
+        # The keys are a ``dump`` function and the id of a value.
+        self.in_progress: set[tuple[object, int]] = set()
+        # The value, which keeps its id in use; its term; and the elements and bytes of the term.
+        self.finished: dict[tuple[object, int], tuple[Any, Any, int, int]] = {}
+
+
+current_budget: ContextVar[_Budget | None] = ContextVar("conversion budget", default=None)
+
+
+def within_limits(limits: Limits, function: Callable[..., T], /, *args: Any) -> T:
+    """Call a function that converts the values of one message to terms.
+
+    Raises:
+      EncodeError: the terms together exceed the limits.
+    """
+    token = current_budget.set(_Budget(limits))
+    try:
+        return function(*args)
+    finally:
+        current_budget.reset(token)
+
+
+def spend_elements(count: int) -> None:
+    if (budget := current_budget.get()) is not None:
+        budget.elements -= count
+        if budget.elements < 0:
+            raise EncodeError(too_many_elements(budget.limits))
+
+
+def spend_bytes(count: int) -> None:
+    if (budget := current_budget.get()) is not None:
+        budget.bytes -= count
+        if budget.bytes < 0:
+            raise too_large_error(budget.limits)
+
+
+def counted(items: Iterable[T]) -> Iterable[T]:
+    """Spend an element for each item: in advance, or else during the iteration."""
+    if type(items) is list or type(items) is tuple or isinstance(items, Sized):
+        spend_elements(len(items))
+        return items
+    return _counted_one_by_one(items)
+
+
+def _counted_one_by_one(items: Iterable[T]) -> Iterator[T]:
+    for item in items:
+        spend_elements(1)
+        yield item
+
+
+def tracking_references(dump: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Make a recursive ``dump`` refuse a value that contains itself, and reuse large terms.
+
+    Otherwise, the work could double with each level of a value such as ``[x, x]``.
+    """
+
+    def tracked_dump(value: Any) -> Any:
+        budget = current_budget.get()
+        if budget is None:
+            return within_limits(NO_LIMITS, tracked_dump, value)
+
+        key = (dump, id(value))
+        if key in budget.in_progress:
+            raise ConversionError("the value contains itself")
+        if budget.finished and key in budget.finished:
+            _value, term, elements, size = budget.finished[key]
+            spend_elements(elements)
+            spend_bytes(size)
+            return term
+
+        elements, size = budget.elements, budget.bytes
+        budget.in_progress.add(key)
+        try:
+            term = dump(value)
+        finally:
+            budget.in_progress.discard(key)
+        if elements - budget.elements >= _MIN_REUSED_ELEMENTS:
+            budget.finished[key] = (value, term, elements - budget.elements, size - budget.bytes)
+        return term
+
+    return tracked_dump

@@ -1,0 +1,53 @@
+"""``x: str = None``: a parameter or a field accepts None if that is its default."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from types import NoneType
+from typing import Any
+
+from .base import Conversion, Resolver
+from .errors import ConversionError
+from .hints import name_of, union_members
+
+
+@dataclass(frozen=True)
+class DefaultsToNone:
+    """Stands for the annotation of a parameter or a field whose default is None."""
+
+    annotation: Any
+
+    def __repr__(self) -> str:
+        return name_of(self.annotation)
+
+
+def needs_none(annotation: Any, resolver: Resolver) -> bool:
+    """Return whether None must be added to an annotation. In Gleam, that would be another type."""
+    members = union_members(annotation)
+    return resolver.style != "gleam" and NoneType not in members and Any not in members
+
+
+def defaults_to_none_conversion(hint: DefaultsToNone, resolver: Resolver) -> Conversion:
+    conversion = resolver.resolve(hint.annotation)
+    return or_none(conversion) if needs_none(hint.annotation, resolver) else conversion
+
+
+def or_none(other: Conversion) -> Conversion:
+    @cache
+    def is_nil_unused() -> bool:  # It is a value of `Atom`, and of some enums.
+        try:
+            other.load(None)
+        except ConversionError:
+            return True
+        return False
+
+    def dump(value: Any) -> Any:
+        return None if value is None and is_nil_unused() else other.dump(value)
+
+    def load(term: Any) -> Any:
+        return None if term is None and is_nil_unused() else other.load(term)
+
+    return Conversion(
+        other.name, dump, load, shapes={(NoneType,)}, delegates=[other], unchanged=other.unchanged
+    )

@@ -1,0 +1,139 @@
+"""Evaluates annotations that are strings or, since Python 3.14, deferred."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from types import UnionType
+from typing import Annotated, Any, ForwardRef, Literal, Union, get_args, get_origin
+
+from barnacle_trio._errors import ConfigurationError
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+    def own_annotations(cls: type) -> dict[str, Any]:
+        return get_annotations(cls, format=Format.FORWARDREF)
+
+else:
+    own_annotations = inspect.get_annotations
+
+_EVALUATION_ERRORS = (NameError, AttributeError, SyntaxError, TypeError)
+
+
+@dataclass(frozen=True)
+class Deferred:
+    """An annotation that is evaluated only when it is converted.
+
+    It is the name of a recursive alias within that alias, or it has failed before. A failure does
+    not matter if it is in a `ClassVar`, or in another annotation that is not a field.
+    """
+
+    annotation: Any
+    namespace: Namespace
+
+    def evaluate(self) -> Any:
+        try:
+            return self.namespace.evaluate(self.annotation)
+        except _EVALUATION_ERRORS as error:
+            raise unresolved(self.namespace.owner, error) from error
+
+    def __repr__(self) -> str:
+        return str(self.annotation)
+
+
+@dataclass(frozen=True)
+class Namespace:
+    """The names that the annotations of a class, a function or a type alias can use."""
+
+    owner: Any
+    global_names: dict[str, Any] = field(compare=False, repr=False)
+    local_names: Mapping[str, Any] = field(compare=False, repr=False)
+
+    def evaluate(self, annotation: Any) -> Any:
+        # Only in a class does `get_type_hints` accept `ClassVar` and `Final`.
+        holder = type("Holder", (), {"__annotations__": {"value": annotation}})
+        hints = typing.get_type_hints(holder, self.global_names, self.local_names, True)
+        return self.defer_names(hints["value"])
+
+    def defer_names(self, annotation: Any) -> Any:
+        """Bind the strings within an annotation to this namespace."""
+        if isinstance(annotation, ForwardRef):
+            return Deferred(annotation.__forward_arg__, self)
+        if isinstance(annotation, str):
+            return Deferred(annotation, self)
+        return map_arguments(self.defer_names, annotation)
+
+
+def namespace_of(owner: Any) -> Namespace:
+    module = sys.modules.get(getattr(owner, "__module__", ""))
+    module_names = getattr(inspect.unwrap(owner), "__globals__", getattr(module, "__dict__", {}))
+
+    names = {}
+    if isinstance(owner, type):
+        # A class that is defined in a function can refer to itself, but its module lacks the name.
+        names = {cls.__name__: cls for cls in reversed(owner.__mro__)} | dict(vars(owner))
+        # In `date: date | None = None`, the annotation does not mean the default.
+        names = {name: value for name, value in names.items() if name not in module_names}
+    elif is_type_alias(owner):
+        names = {owner.__name__: owner}
+    names |= {parameter.__name__: parameter for parameter in getattr(owner, "__type_params__", ())}
+    return Namespace(owner, module_names, names)
+
+
+def is_type_alias(annotation: Any) -> bool:
+    """Return whether this is the result of a `type` statement, or its backport."""
+    return type(annotation).__name__ == "TypeAliasType"
+
+
+def alias_value(alias: Any) -> Any:
+    try:
+        return namespace_of(alias).defer_names(alias.__value__)
+    except NameError as error:
+        raise unresolved(alias, error) from error
+
+
+def class_hints(cls: type) -> dict[str, Any]:
+    """Return the annotations of a class and its bases. Those that fail are `Deferred`."""
+    hints = {}
+    for base in reversed(cls.__mro__):
+        namespace = namespace_of(base)
+        for name, annotation in own_annotations(base).items():
+            try:
+                hints[name] = namespace.evaluate(annotation)
+            except _EVALUATION_ERRORS:
+                hints[name] = Deferred(annotation, namespace)
+    return hints
+
+
+def function_hints(function: Any) -> dict[str, Any]:
+    try:
+        hints = typing.get_type_hints(function, include_extras=True)
+    except _EVALUATION_ERRORS as error:
+        raise unresolved(function, error) from error
+    return {name: namespace_of(function).defer_names(hint) for name, hint in hints.items()}
+
+
+def map_arguments(function: Callable[[Any], Any], annotation: Any) -> Any:
+    """Return ``list[function(int)]`` for ``list[int]``, and so on."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Literal or not arguments:
+        return annotation
+
+    type_count = 1 if origin is Annotated else len(arguments)
+    mapped = (*map(function, arguments[:type_count]), *arguments[type_count:])
+    if all(new is old for new, old in zip(mapped, arguments, strict=True)):
+        return annotation
+    generic: Any = Union if origin is UnionType else origin
+    return generic[mapped[0] if len(mapped) == 1 else mapped]
+
+
+def unresolved(owner: Any, error: Exception) -> ConfigurationError:
+    name = getattr(owner, "__name__", owner)
+    return ConfigurationError(
+        f"cannot evaluate the annotations of {name}: {error}. Define or import the types at the "
+        "top level of the module, and not under TYPE_CHECKING"
+    )

@@ -1,0 +1,85 @@
+"""What records need to know about pydantic's models and dataclasses, and about SQLModel."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from barnacle_trio._errors import ConfigurationError
+from .hints import class_of, imported_class, is_subclass
+
+# The keys and the values in a core schema with which validation may return another value.
+_CHANGING_KEYS = (
+    *("function", "custom_init", "post_init", "coerce_numbers_to_str"),
+    *("to_lower", "to_upper", "strip_whitespace"),
+    *("str_to_lower", "str_to_upper", "str_strip_whitespace"),
+)
+_CHANGING_VALUES = {"type": "json", "mode": "left_to_right", "on_error": "omit"}
+
+
+def is_model(annotation: Any) -> bool:
+    return is_subclass(annotation, imported_class("pydantic.main", "BaseModel"))
+
+
+def is_root_model(annotation: Any) -> bool:
+    return is_model(annotation) and getattr(annotation, "__pydantic_root_model__", False)
+
+
+def is_sqlmodel(annotation: Any) -> bool:
+    return is_subclass(annotation, imported_class("sqlmodel.main", "SQLModel"))
+
+
+def is_pydantic_dataclass(annotation: Any) -> bool:
+    test = getattr(sys.modules.get("pydantic.dataclasses"), "is_pydantic_dataclass", None)
+    return test is not None and test(class_of(annotation))
+
+
+def require_usable(model: Any) -> None:
+    version = sys.modules["pydantic"].VERSION
+    if tuple(map(int, version.split(".")[:2])) < (2, 11):  # It added `by_name`.
+        raise ConfigurationError(f"{model.__name__} needs pydantic 2.11 or later, got {version}")
+    if model.model_rebuild(raise_errors=False) is False:
+        raise ConfigurationError(
+            f"{model.__name__} is not fully defined: define the types that it refers to"
+        )
+
+
+def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the name under which the constructor takes each field."""
+    names = {name: name for name in fields}
+    if not (config.get("validate_by_name") or config.get("populate_by_name")):
+        for name, field in fields.items():
+            aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+            names[name] = next((alias for alias in aliases if isinstance(alias, str)), name)
+    return names
+
+
+def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:
+    if not is_sqlmodel(model):
+        return lambda values: model.model_validate(values, by_name=True, by_alias=False)
+
+    # SQLModel has its own `model_validate`, which knows only aliases. It reads relationships as
+    # attributes of its input, so for one named `items` it would find the method of a dict.
+    names = input_names(model.model_fields, model.model_config)
+    has_clash = any(hasattr(dict, name) for name in model.__sqlmodel_relationships__)
+
+    def create(values: dict[str, Any]) -> Any:
+        inputs = {names[name]: value for name, value in values.items()}
+        return model.model_validate(SimpleNamespace(**inputs) if has_clash else inputs)
+
+    return create
+
+
+def may_change_values(schema: Any) -> bool:
+    """Return whether validation with a core schema may change a value that has the right type."""
+    if isinstance(schema, list | tuple):
+        return any(map(may_change_values, schema))
+    if not isinstance(schema, dict):
+        return False
+    return (
+        any(schema.get(key) for key in _CHANGING_KEYS)
+        or any(schema.get(key) == value for key, value in _CHANGING_VALUES.items())
+        or any(map(may_change_values, schema.values()))
+    )

@@ -1,0 +1,50 @@
+"""Instances of subclasses of built-in types, such as a `defaultdict` or Django's ``SafeString``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+from .errors import wrong_class
+
+# These return an instance of exactly the class. `str(value)` would ask the subclass instead.
+_COPIES: dict[type, Callable[[Any], Any]] = {
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    int: int.__int__,
+    float: float.__float__,
+    Decimal: Decimal,
+    UUID: lambda value: UUID(int=value.int),
+    list: list,
+    tuple: tuple,
+    set: set,
+    frozenset: frozenset,
+    dict: lambda value: dict(value.items()),
+    datetime: lambda value: datetime.combine(value.date(), value.timetz()),
+    date: lambda value: date(value.year, value.month, value.day),
+    time: lambda value: datetime.combine(date.min, value).timetz(),
+    timedelta: lambda value: timedelta(value.days, value.seconds, value.microseconds),
+}
+
+
+def built_in_base(cls: type) -> type | None:
+    """Return the supported type of the standard library that a class is derived from."""
+    if cls is bool:  # It is more than an int.
+        return None
+    return next((base for base in cls.__mro__[1:] if base in _COPIES), None)
+
+
+def as_exactly(cls: type, value: Any) -> Any:
+    """Return an equal value whose class is exactly ``cls``, or raise `ConversionError`."""
+    if type(value) is cls:
+        return value
+    if built_in_base(type(value)) is cls:
+        with suppress(ValueError):  # For example, pandas' `NaT` is a datetime without a time.
+            copy = _COPIES[cls](value)
+            if value == copy:
+                return copy
+    raise wrong_class(cls, value)

@@ -1,0 +1,97 @@
+"""What calls add to the conversion of values: defaults, the node's limits, and logs."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from pydantic import PositiveInt
+
+from barnacle_trio import ConfigurationError, ConversionError, RemoteError, etf, remote
+from tests.conversion.values import Point, atom_map
+from tests.remote.shop import open_cluster, read
+
+Points = Point | list["Points"]
+
+
+def huge():
+    """Return a value of a few bytes, whose term would have terabytes."""
+    return [["x" * 2**20] * 1000] * 5000
+
+
+async def test_ordinary_annotations():
+    @remote
+    async def show(numbers: Iterable[int], points: Points, note: str = None) -> str:  # noqa: RUF013
+        return repr((numbers, points, note))
+
+    async with open_cluster(show) as (caller, _):
+        shown = await caller.run(show, iter([1]), [[[Point(1, 2)]]], None)
+    assert shown == "([1], [[[Point(x=1, y=2)]]], None)"
+
+
+async def test_result_cannot_be_an_iterable():
+    async def numbers() -> Iterable[int]: ...
+
+    async with open_cluster(workers=()) as (caller,):
+        with pytest.raises(ConfigurationError, match="annotate it as list"):
+            await caller.run(remote(numbers))
+
+
+async def test_caller_and_worker_check_constraints():
+    @remote
+    async def pay(cents: PositiveInt) -> None: ...
+
+    async with open_cluster(pay) as (caller, worker):
+        with pytest.raises(ConversionError, match="cents: invalid int: Input should be greater"):
+            await caller.run(pay, -5)
+        with pytest.raises(RemoteError, match="greater than 0"):
+            await caller.rpc(worker.name, "python", "pay", -5)
+
+
+async def test_value_is_neither_logged_nor_sent_back(caplog):
+    @dataclass
+    class Pin:
+        digits: str
+
+        def __post_init__(self):
+            int(self.digits)
+
+    @remote
+    async def log_in(pin: Pin) -> None: ...
+
+    secret = "hunter" + "2"
+    async with open_cluster(log_in) as (caller, worker):
+        for term in (secret, atom_map(digits=secret)):
+            with pytest.raises(RemoteError, match="pin") as caught:
+                await caller.rpc(worker.name, "python", "log_in", term)
+            assert secret not in repr(vars(caught.value)) + str(caught.value)
+    assert "pin" in caplog.text
+    assert secret not in caplog.text
+
+
+async def test_result_is_not_expanded_beyond_the_limits():
+    @remote(raises=(ValueError,))
+    async def give() -> Any:
+        return huge()
+
+    async with open_cluster(give) as (caller, _):
+        with pytest.raises(RemoteError, match=r"EncodeError.*max_message"):
+            await caller.run(give)
+
+
+async def test_arguments_are_not_expanded_beyond_the_limits():
+    @remote
+    async def take(*values: Any) -> None: ...
+
+    @remote
+    def repeat(value: Any) -> Iterator[None]: ...
+
+    async with open_cluster(take) as (caller, _):
+        with pytest.raises(etf.EncodeError, match="max_message"):
+            await caller.run(take, *["x" * 2**20] * 100_000)
+        with pytest.raises(etf.EncodeError, match="max_message"):
+            await read(caller, repeat, huge())
+        async with caller.run_many(take, [huge()]) as jobs:
+            (job,) = [job async for job in jobs]
+        with pytest.raises(etf.EncodeError, match="max_message"):
+            _ = job.result
