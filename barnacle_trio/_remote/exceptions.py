@@ -21,12 +21,12 @@ from barnacle_trio._execution.rebuilding import builtin_fields, create_exception
 from barnacle_trio.etf import Atom, Limits
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
-from .protocol import ARGS, ATTRIBUTES, CLASS, ERRORS, MESSAGE, PATH, RECORD, named_items
+from .protocol import ARGS, ATTRIBUTES, CLASS, ERRORS, FIELDS, MESSAGE, PATH, RECORD, named_items
 from .validation_errors import find_format
 
-# The message of a subclass and the attributes of its class must not make an exception too large.
+# The message and the fields of a subclass must not make an exception too large.
 MAX_SUBCLASS_MESSAGE_CHARS = 32_000
-CLASS_ATTRIBUTE_LIMITS = Limits(max_bytes=32_000, max_depth=20, max_elements=500)
+FIELD_LIMITS = Limits(max_bytes=32_000, max_depth=20, max_elements=500)
 
 _MESSAGE_ATTRIBUTE = "_barnacle_message"
 
@@ -88,12 +88,9 @@ class DeclaredExceptions:
             for index, value in enumerate(error.args if validation is None else ())
         ]
 
-        term = {
-            CLASS: self._names[cls],
-            PATH: class_path(cls),
-            ARGS: args,
-            ATTRIBUTES: _dump_class_attributes(cls, error, types) | attributes,
-        }
+        term = {CLASS: self._names[cls], PATH: class_path(cls), ARGS: args, ATTRIBUTES: attributes}
+        if fields := _dump_fields(cls, error, types):
+            term[FIELDS] = fields
         if validation is not None:
             term[ERRORS] = _dump(validation.dump(error), Any, "errors")
         if (message := _message_of_subclass(cls, error)) is not None:
@@ -144,12 +141,15 @@ class DeclaredExceptions:
                     return value
             return _load(argument, Any)
 
+        args = list(map(load_argument, term[ARGS]))
+        values = _load_fields(term.get(FIELDS, {}), types) | values
+
         validation = find_format(cls)
         if validation is not None and ERRORS in term:
             error = validation.load(cls, _load(term[ERRORS], Any))
             vars(error).update(values)
         else:
-            error = create_exception(cls, list(map(load_argument, term[ARGS])), values)
+            error = create_exception(cls, args, values)
 
         if type(term.get(MESSAGE)) is bytes:
             error = _with_message(error, values, term[MESSAGE].decode(errors="replace"))
@@ -172,7 +172,13 @@ def _attribute_types(cls: type[Exception]) -> dict[str, Any]:
     for annotated in (cls.__init__, cls):
         with suppress(Exception):  # Values whose annotations cannot be evaluated count as `Any`.
             types |= typing.get_type_hints(annotated)
-    return types
+    return {name: _without_class_var(annotation) for name, annotation in types.items()}
+
+
+def _without_class_var(annotation: Any) -> Any:
+    if (typing.get_origin(annotation) or annotation) in (typing.ClassVar, typing.Final):
+        return next(iter(typing.get_args(annotation)), Any)
+    return annotation
 
 
 def _is_sent(name: str) -> bool:
@@ -187,10 +193,10 @@ def _dump(value: Any, annotation: Any, position: str) -> Any:
 
 
 def _load(term: Any, annotation: Any) -> Any:
-    return converter_for(_without_class_var(annotation), "elixir").load(term)
+    return converter_for(annotation, "elixir").load(term)
 
 
-def _dump_class_attributes(
+def _dump_fields(
     cls: type[Exception], error: BaseException, types: dict[str, Any]
 ) -> dict[Atom, Any]:
     """Return the terms for built-in fields, and for what a subclass overrides, such as a status.
@@ -208,21 +214,24 @@ def _dump_class_attributes(
     terms = {}
     for name in (*builtin_fields(error), *overridden):
         with suppress(Exception):
-            term = _dump_leniently(getattr(error, name), _without_class_var(types.get(name, Any)))
-            encode_bare(term, limits=CLASS_ATTRIBUTE_LIMITS)
+            term = _dump_leniently(getattr(error, name), types.get(name, Any))
+            encode_bare(term, limits=FIELD_LIMITS)
             terms[Atom(name)] = term
     return terms
+
+
+def _load_fields(term: Any, types: dict[str, Any]) -> dict[str, Any]:
+    values = {}
+    for name, value in (named_items(term) or {}).items():
+        if _is_sent(name):
+            with suppress(ValueError):  # The caller's version of the class has another annotation.
+                values[name] = _load(value, types.get(name, Any))
+    return values
 
 
 def _has_plain_attribute(cls: type, name: str) -> bool:
     """Return whether a class has an attribute that is neither a method nor a property."""
     return hasattr(cls, name) and not hasattr(inspect.getattr_static(cls, name), "__get__")
-
-
-def _without_class_var(annotation: Any) -> Any:
-    if (typing.get_origin(annotation) or annotation) in (typing.ClassVar, typing.Final):
-        return next(iter(typing.get_args(annotation)), Any)
-    return annotation
 
 
 def _dump_leniently(value: Any, annotation: Any) -> Any:

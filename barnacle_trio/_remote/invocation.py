@@ -67,9 +67,10 @@ class Invoker:
             args, kwargs = self.signature.load_request(request)
         except ConversionError as error:
             raise error from None  # The cause is a constructor's error, which may quote a secret.
-        return (
-            (args, kwargs) if self._is_declaration else self.signature.with_defaults(args, kwargs)
-        )
+
+        if self._is_declaration:
+            return args, kwargs
+        return self.signature.with_defaults(args, kwargs)
 
     def dump(self, value: Any) -> Any:
         """Return the term for a result, or for an item of a stream."""
