@@ -21,15 +21,12 @@ def folder(tmp_path):
 
 
 def test_script(folder, start_python):
-    start_python("shop.py", cwd=folder)
+    start_python("-m", "barnacle_trio", "serve", "shop", "--cookie", "my_cookie", cwd=folder)
     expected = re.search(r"^```text\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[1].splitlines()
-
-    # The script may log a warning first, if it starts before the worker.
-    assert start_python("script.py", cwd=folder).finish()[-len(expected) :] == expected
+    assert start_python("script.py", cwd=folder).finish() == expected
 
 
 def test_flask_application(folder, start_python):
     require_modules("flask")
-    env = {"BARNACLE_STRATEGY": "local-epmd", "BARNACLE_COOKIE": "my_cookie"}
-    lines = start_python("-m", "pytest", cwd=folder, **env).finish()
+    lines = start_python("-m", "pytest", cwd=folder).finish()
     assert any("3 passed" in line for line in lines)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.blocking.programs import require_modules
 from tests.support.cli_lab import barnacle, environ, output, serving
+from tests.support.pages import blocks
 from tests.support.process import ROOT, run_program, until
 
 pytestmark = pytest.mark.slow
@@ -47,6 +48,27 @@ async def test_connection_is_closed_after_each_call(server):
         for function in FUNCTIONS:
             backend = int(await output("call", function))
             await until(is_closed, 5)  # An idle thread exits after 10 s, which would close it too.
+
+
+async def test_documented_decorator(server, tmp_path):
+    [block] = [block for block in blocks("py") if "def fresh_connections" in block.text]
+    script = tmp_path / "worker.py"
+    script.write_text(f"""import django; django.setup()
+{block.text}
+from barnacle_trio.testing import open_client
+
+with open_client(count_tables) as client:
+    print(client.run(count_tables), flush=True)
+    input()
+    print(client.run(count_tables))
+""")
+    await server.ensure_running()
+    variables = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "CONN_MAX_AGE": "600"}
+    async with run_program(sys.executable, script, PYTHONPATH=str(ROOT), **variables) as program:
+        await program.line()
+        await server.ensure_running("max_connections=29")  # This restarts the server.
+        await program.write("\n")
+        assert (await program.end(None)).out == "0\n0\n"
 
 
 async def test_missing_settings():

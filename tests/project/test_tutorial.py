@@ -42,9 +42,13 @@ class Reader:
         return run_python(*arguments, cwd=self.folder, env=env, terminal=terminal)
 
     def start(self, command):
-        """Start a ``python`` command, which must be on the page."""
+        """Start a ``python`` or ``barnacle`` command, which must be on the page."""
         assert command in PAGES[self.page]
-        return self.python(*shlex.split(command)[1:])
+        program, *arguments = shlex.split(command)
+        return self.python(*(["-m", "barnacle_trio"] if program == "barnacle" else []), *arguments)
+
+    def serve(self, module, name):
+        return self.start(f"barnacle serve {module} --name {name}@127.0.0.1 --cookie my_cookie")
 
     async def check_output(self, running, file_name):
         async with running as program:
@@ -94,7 +98,7 @@ async def test_readme_cluster_heals(readme):
 
 
 async def test_readme_call_from_python(readme):
-    async with readme.python("pricing.py"):
+    async with readme.serve("pricing", "pricing"):
         await readme.check_output(readme.python("checkout.py"), "checkout.py")
 
 
@@ -106,7 +110,7 @@ async def test_readme_call_from_elixir(readme):
     flags += ["--erl", "-start_epmd false"]  # On macOS, that epmd would outlive the test.
     command = ("elixir", *flags, "-e", f"IO.inspect({call} == {shown})")
 
-    async with readme.python("pricing.py"):
+    async with readme.serve("pricing", "pricing"):
         await readme.check_output(readme.python("checkout.py"), "checkout.py")  # It is up now.
         async with run_program(*command, env=env) as elixir:
             result = await elixir.end(None)
@@ -115,8 +119,11 @@ async def test_readme_call_from_elixir(readme):
 
 
 async def test_tutorial_call_and_errors(tutorial):
-    async with tutorial.start("python worker.py ann") as worker:
-        await worker.line("ann@127.0.0.1 is running")
+    async with tutorial.serve("shop", "ann") as worker:
+        await worker.line("ann@127.0.0.1 serves count_stock, quote")
+        (command,) = (b.text for b in blocks("sh") if b.page == TUTORIAL and " call " in b.text)
+        async with tutorial.start(command) as call:
+            assert f"This prints `{(await call.end(None)).out.strip()}`" in PAGES[TUTORIAL]
         await tutorial.check_output(tutorial.start("python client.py"), "client.py")
         await tutorial.check_output(tutorial.start("python errors.py"), "errors.py")
 
@@ -129,16 +136,16 @@ async def test_tutorial_restart(tutorial):
 
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        ann = await enter(tutorial.start("python worker.py ann"))
+        ann = await enter(tutorial.serve("shop", "ann"))
         client = await enter(tutorial.start("python steady.py"))
         await wait_for_two_more_calls()
 
         await ann.kill()
-        ann = await enter(tutorial.start("python worker.py ann"))
+        ann = await enter(tutorial.serve("shop", "ann"))
         await wait_for_two_more_calls()
 
-        bob = await enter(tutorial.start("python worker.py bob"))
-        await bob.line("is running")
+        bob = await enter(tutorial.serve("shop", "bob"))
+        await bob.line(" serves ")
         assert (await tutorial.status())[0].startswith("bob@127.0.0.1: ")
         await ann.end()
         await wait_for_two_more_calls()
@@ -147,9 +154,9 @@ async def test_tutorial_restart(tutorial):
 
 
 async def test_tutorial_tests(tutorial):
-    # Load only the plugin that the tutorial installs.
+    # The tutorial installs no plugins.
     env = {**tutorial.env, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = (sys.executable, "-m", "pytest", "-p", "pytest_trio.plugin", tutorial.folder)
+    command = (sys.executable, "-m", "pytest", tutorial.folder)
     async with run_program(*command, env=env) as program:
         result = await program.end(None)
     assert result.code == 0, result
@@ -164,6 +171,7 @@ async def test_tutorial_two_machines(tutorial):
 
     with open_lan(["worker", "client"]) as lan:
         text = commands.text.replace("10.0.0.7", lan["worker"].address)
+        text = text.replace("barnacle serve", "python -m barnacle_trio serve")
         worker_line, client_line = text.replace("python", shlex.quote(sys.executable)).splitlines()
 
         def start(host, line):
@@ -171,5 +179,5 @@ async def test_tutorial_two_machines(tutorial):
             return run_program(*lan[host].command("env", "-C", tutorial.folder, *words), env=env)
 
         async with start("worker", worker_line) as worker:
-            await worker.line("is running")
+            await worker.line(" serves ")
             await tutorial.check_output(start("client", client_line), "client.py")
