@@ -3,42 +3,29 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from weakref import WeakValueDictionary
 
 import trio
 
 from barnacle_trio._errors import DisconnectError, DiscoveryError, WrongNode
-from barnacle_trio._events import NodeDown, NodeUp
+from barnacle_trio._events import NodeDown, NodeUp, RefreshResult
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
-from barnacle_trio._strategy import TRANSPORT, Discovery, partition_names
-from barnacle_trio._transport import (
-    PeerChange,
-    PeerDown,
-    PeerDownReason,
-    supports,
-    unwrap_transport,
-)
+from barnacle_trio._strategy import Discovery, partition_names
+from barnacle_trio._transport import PeerChange, PeerDown, PeerDownReason, supports
 from barnacle_trio._util.user_code import log_cleanup_errors
 from barnacle_trio._util.values import SettableValue
 from .dials import DialTasks
 from .options import BarnacleConfig
 from .pacing import Pacing
 from .plan import Plan
-from .pruning import Postponement
 
 logger = logging.getLogger("barnacle_trio.barnacle")
 
 # Seconds between two `list_nodes` calls on a transport that does not report connection changes.
 CONNECTION_POLL_INTERVAL = 1.0
-
-# The plans of the running barnacles, by the `id` of their transport, which may be unhashable.
-# Barnacles that share a transport must not prune each other's peers.
-_running_plans: WeakValueDictionary[int, set[Plan]] = WeakValueDictionary()
 
 
 class Connections:
@@ -54,12 +41,12 @@ class Connections:
         once: bool,
     ) -> None:
         _strategy, self._transport, self._local, self._options = config
+        self._name = config.options.name
         self._plan = plan
         self._pacing = pacing
         self._emit = emit
         self._overview = overview_of(config.transport, config.local)
         self._is_subscribed = supports(config.transport, "subscribe")
-        self._all_plans = _running_plans.setdefault(id(unwrap_transport(config.transport)), set())
 
         self.nodes: SettableValue[frozenset[NodeName]] = SettableValue(frozenset())
         sync = None if self._is_subscribed else self.sync
@@ -73,20 +60,10 @@ class Connections:
         self._last_successful_sync = 0
         self._changed_during_sync: set[NodeName] | None = None
 
-    @contextmanager
-    def attached(self) -> Iterator[None]:
-        """Subscribe to connection changes, and offer the transport to strategies, in the block."""
-        with ExitStack() as stack:
-            self._all_plans.add(self._plan)
-            stack.callback(self._all_plans.remove, self._plan)
-            stack.callback(TRANSPORT.reset, TRANSPORT.set(self._transport))
-            if supports(self._transport, "subscribe"):
-                stack.callback(self._transport.subscribe(self._on_peer_change))
-            yield
-
     # -- Connection changes ------------------------------------------------------------------------
 
-    def _on_peer_change(self, change: PeerChange) -> None:
+    def on_peer_change(self, change: PeerChange) -> None:
+        """Handle a change that the transport reports to its subscribers."""
         name = change.node
         if self._changed_during_sync is not None:
             self._changed_during_sync.add(name)
@@ -132,7 +109,7 @@ class Connections:
         self.nodes.value -= {name}
         self._emit(NodeDown, node=name, reason=loss.reason)
 
-        if loss.is_first and loss.reason in ("lost", "silent"):
+        if loss.is_first:
             self._pacing.start_fast_polling()
         elif loss.reason == "left":
             self.dials.record_departure()
@@ -193,9 +170,7 @@ class Connections:
             try:
                 await self.sync()
             except DiscoveryError as error:
-                logger.debug(
-                    "[%s] %s", self._options.name, error
-                )  # The next round reports the error.
+                logger.debug("[%s] %s", self._name, error)  # The next round reports the error.
 
     async def _list_nodes(
         self, method: Callable[[], Awaitable[Iterable[str]]], method_name: str
@@ -250,17 +225,17 @@ class Connections:
             self._pacing.reset_unlisted_cooldown()
         self.dials.mark_finished(effects.dropped)
 
-    async def prune(self) -> tuple[frozenset[NodeName], dict[str, Exception]]:
-        """Disconnect the peers that are due. Return those disconnected, and the others' errors."""
+    async def prune(self) -> RefreshResult:
+        """Disconnect the peers that are due. The result has ``disconnected`` and ``failed``."""
         await trio.lowlevel.checkpoint()  # Do not take peers for pruning after a cancellation.
         visible = None
         if self._options.prune == "all" and supports(self._transport, "list_visible"):
             visible = await self._list_nodes(self._transport.list_visible, "list_visible")
 
         pruner = self._plan.pruner
-        names = pruner.take(trio.current_time(), visible=visible, is_needed=self._is_needed)
+        names = pruner.take(trio.current_time(), visible=visible)
         if not names:
-            return frozenset(), {}
+            return RefreshResult()
 
         errors: dict[NodeName, Exception] = {}
         try:
@@ -273,8 +248,10 @@ class Connections:
             kept = [name for name in names if not pruner.finish(name, trio.current_time())]
 
         no_effect = "disconnect() returned, but the node is still connected"
-        disconnected = frozenset(names).difference(kept)
-        return disconnected, {name: errors.get(name) or DisconnectError(no_effect) for name in kept}
+        return RefreshResult(
+            disconnected=frozenset(names).difference(kept),
+            failed={name: errors.get(name) or DisconnectError(no_effect) for name in kept},
+        )
 
     async def _disconnect(self, name: NodeName, errors: dict[NodeName, Exception]) -> None:
         await trio.lowlevel.checkpoint()  # Do not call the transport after a cancellation.
@@ -285,18 +262,5 @@ class Connections:
             if scope.cancelled_caught:
                 errors[name] = DisconnectError(f"disconnect() did not finish within {timeout:g} s")
         except Exception as error:
-            logger.warning(
-                "[%s] cannot disconnect %s: %s", self._options.name, name, shorten(error, 200)
-            )
+            logger.warning("[%s] cannot disconnect %s: %s", self._name, name, shorten(error, 200))
             errors[name] = error
-
-    def postponement(self, discovery: Discovery) -> Postponement | None:
-        """Return why unlisted peers stay connected after a complete result, if any do."""
-        return self._plan.pruner.postponement(
-            trio.current_time(), empty_answer=not discovery.nodes, is_needed=self._is_needed
-        )
-
-    def _is_needed(self, peer: NodeName) -> bool:
-        """Return whether another barnacle on the same transport needs the peer."""
-        now = trio.current_time()
-        return any(plan.needs(peer, now) for plan in self._all_plans if plan is not self._plan)

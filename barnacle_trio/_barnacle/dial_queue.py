@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from heapq import heapify, heappop, heappush
+from itertools import count
 
 from barnacle_trio._names import NodeName
 from .peers import PeerRecord
@@ -26,71 +27,67 @@ class DialQueue:
 
     def __init__(self, peers: Mapping[NodeName, PeerRecord], max_dials: int) -> None:
         self._peers = peers
-        self._free_slots = max_dials
-        self._last_ticket = 0
+        self._max_dials = max_dials
+        self._in_flight: set[NodeName] = set()
+        self._tickets = count()
+        self._entries: dict[NodeName, tuple[float, int]] = {}  # each peer's time and ticket
         self._peers_by_ticket: dict[int, PeerRecord] = {}
         self._scheduled: list[tuple[float, int]] = []  # a heap ordered by time
         self._due: list[tuple[bool, bool, int, int]] = []  # a heap ordered by priority
 
+    def __contains__(self, name: NodeName) -> bool:
+        """Return whether a dial of the peer is scheduled or in flight."""
+        return name in self._entries or name in self._in_flight
+
+    def is_dialling(self, name: NodeName) -> bool:
+        return name in self._in_flight
+
+    def next_attempt(self, name: NodeName) -> float | None:
+        return self._entries[name][0] if name in self._entries else None
+
     def schedule(self, peer: PeerRecord, when: float) -> None:
         """Schedule a dial of the peer, replacing any dial that is already scheduled."""
-        self.unschedule(peer)
-        self._last_ticket += 1
-        peer.ticket = self._last_ticket
-        peer.next_attempt = when
-        if peer.dialling:
+        self.unschedule(peer.name)
+        ticket = next(self._tickets)
+        self._entries[peer.name] = (when, ticket)
+        if peer.name in self._in_flight:
             return  # The peer is scheduled again when its current dial ends.
 
-        self._peers_by_ticket[peer.ticket] = peer
-        heappush(self._scheduled, (when, peer.ticket))
+        self._peers_by_ticket[ticket] = peer
+        heappush(self._scheduled, (when, ticket))
         if len(self._scheduled) + len(self._due) > 4 * len(self._peers) + 64:
             self._discard_stale_entries()
 
-    def unschedule(self, peer: PeerRecord) -> None:
-        self._peers_by_ticket.pop(peer.ticket, None)
-        peer.ticket = 0
-        peer.next_attempt = None
+    def unschedule(self, name: NodeName) -> None:
+        if name in self._entries:
+            _when, ticket = self._entries.pop(name)
+            self._peers_by_ticket.pop(ticket, None)
 
     def cap_backoffs(self, now: float, limit: float, rng: Callable[[], float]) -> None:
-        """Shorten backoffs that exceed ``limit`` seconds.
-
-        Peers that are quarantined or recently left the cluster keep their delay.
-        """
-        for peer in self._peers.values():
-            if peer.next_attempt is None or peer.dialling:
-                continue
-            if peer.quarantined or peer.recently_left(now):
-                continue
-            if peer.next_attempt > now + limit:
+        """Shorten backoffs that exceed ``limit`` seconds, except those of suspended peers."""
+        for peer in tuple(self._peers_by_ticket.values()):
+            if self._entries[peer.name][0] > now + limit and not peer.is_suspended(now):
                 self.schedule(peer, now + rng() * limit)
 
     def take(
         self, now: float, is_wanted: Callable[[PeerRecord], bool], *, limit: float = math.inf
     ) -> list[PeerRecord]:
-        """Remove up to ``limit`` peers that are due for a dial from the queue, and return them.
-
-        Each peer counts against ``max_dials`` until `release` is called for it.
-        """
+        """Remove up to ``limit`` peers that are due. Each one has a slot until `release`."""
         self._promote_due(now, is_wanted)
 
         taken: list[PeerRecord] = []
-        while self._free_slots and len(taken) < limit:
+        while len(self._in_flight) < self._max_dials and len(taken) < limit:
             peer = self.peek()
             if peer is None:
                 break
 
-            heappop(self._due)
-            self.unschedule(peer)
-            peer.dialling = True
-            peer.has_priority = peer.is_urgent(now)
-            self._free_slots -= 1
+            self.unschedule(peer.name)
+            self._in_flight.add(peer.name)
             taken.append(peer)
         return taken
 
-    def release(self, peer: PeerRecord) -> None:
-        """Record that the peer's dial has ended, so it no longer counts against ``max_dials``."""
-        peer.dialling = False
-        self._free_slots += 1
+    def release(self, name: NodeName) -> None:
+        self._in_flight.remove(name)
 
     def next_deadline(self) -> float:
         """Return the time at which the next scheduled dial is due, or infinity if there is none."""
@@ -122,11 +119,11 @@ class DialQueue:
                 continue
 
             if is_wanted(peer):
-                attempts = peer.failures + peer.refusals
+                attempts = peer.dials.failures + peer.dials.refusals
                 entry = (not peer.is_urgent(now), not peer.is_new(now), attempts, ticket)
                 heappush(self._due, entry)
             else:
-                self.unschedule(peer)
+                self.unschedule(peer.name)
 
     def _discard_stale_entries(self) -> None:
         self._scheduled = [entry for entry in self._scheduled if entry[-1] in self._peers_by_ticket]

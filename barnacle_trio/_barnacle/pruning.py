@@ -48,32 +48,28 @@ class Pruner:
     """
 
     def __init__(
-        self, peers: Mapping[NodeName, PeerRecord], options: PlanOptions, min_answers: int
+        self,
+        peers: Mapping[NodeName, PeerRecord],
+        options: PlanOptions,
+        min_answers: int,
+        is_needed_elsewhere: Callable[[NodeName, float], bool],
     ) -> None:
+        self._is_needed = is_needed_elsewhere
         self._peers = peers
         self._options = options
         self._min_answers = min_answers
         self._suspended_until = -math.inf
         self._omitted_peer: NodeName | None = None  # the peer that proved that results are samples
         self._prune_times: deque[float] = deque()  # within the last `prune_after` seconds
+        self._pruning: set[NodeName] = set()  # taken, and still connected
         self._spared: list[PeerRecord] = []  # peers that the last `take` kept during a suspension
         self.held_back = 0  # the number of peers that the last `take` kept because of `max_prune`
 
-    def take(
-        self,
-        now: float,
-        *,
-        visible: Collection[str] | None = None,
-        is_needed: Callable[[NodeName], bool] = lambda _name: False,
-    ) -> list[NodeName]:
-        """Choose the peers to disconnect now, and mark them as being pruned.
+    def take(self, now: float, *, visible: Collection[str] | None = None) -> list[NodeName]:
+        """Choose the peers to disconnect now, starting with the one that was omitted longest.
 
-        Return the names of these peers, starting with the one that discovery has omitted longest.
-
-        Args:
-          now: the current time.
-          visible: for ``prune="all"``, the peers that are not hidden. None means all peers.
-          is_needed: returns whether another barnacle on the same transport needs a peer.
+        ``visible`` has the peers that are not hidden, for ``prune="all"``. None means all peers.
+        Call `finish` for each chosen peer.
         """
         self.held_back = 0
         if self._options.prune == "never":
@@ -83,18 +79,24 @@ class Pruner:
             self._prune_times.popleft()
 
         eligible = [peer for peer in self._peers.values() if self._is_eligible(peer, visible)]
-        missing = [peer for peer in eligible if peer.missing_answers and not is_needed(peer.name)]
+        omitted = (peer for peer in eligible if peer.listing.missing_answers)
+        missing = [peer for peer in omitted if not self._is_needed(peer.name, now)]
         self._spared = missing if now < self._suspended_until else []
 
         overdue = [peer for peer in missing if self.is_overdue(peer, now)]
-        overdue.sort(key=lambda peer: (peer.missing_since, peer.name))
+        overdue.sort(key=lambda peer: (peer.listing.missing_since, peer.name))
         allowed = max(0, self._budget(len(eligible)) - len(self._prune_times))
         self.held_back = max(0, len(overdue) - allowed)
 
-        chosen = overdue[:allowed]
-        for peer in chosen:
-            peer.pruning = True
-        return [peer.name for peer in chosen]
+        chosen = [peer.name for peer in overdue[:allowed]]
+        self._pruning.update(chosen)
+        return chosen
+
+    def release(self, name: NodeName) -> bool:
+        """Stop pruning a peer. Return whether `take` had chosen it, and it was not yet released."""
+        was_pruning = name in self._pruning
+        self._pruning.discard(name)
+        return was_pruning
 
     def suspend(self, now: float, omitted_peer: NodeName | None = None) -> None:
         """Suspend pruning because discovery seems to list only some of the nodes at a time.
@@ -124,9 +126,7 @@ class Pruner:
             'pass prune="never"'
         )
 
-    def postponement(
-        self, now: float, *, empty_answer: bool, is_needed: Callable[[NodeName], bool]
-    ) -> Postponement | None:
+    def postponement(self, now: float, *, empty_answer: bool) -> Postponement | None:
         """Return why pruning is postponed, or None if it is not.
 
         Call this method after applying a complete (error-free) discovery result. If `take` is
@@ -140,8 +140,8 @@ class Pruner:
             return Postponement("samples", warning)
 
         if empty_answer:
-            connected = (peer for peer in self._peers.values() if peer.connected and peer.managed)
-            kept = [peer for peer in connected if not is_needed(peer.name)]
+            connected = (peer for peer in self._peers.values() if self._is_eligible(peer, ()))
+            kept = [peer for peer in connected if not self._is_needed(peer.name, now)]
             reason = "discovery returned an empty result, which never disconnects a node"
             return self._describe_postponement("empty_answer", kept, reason, now)
 
@@ -165,9 +165,8 @@ class Pruner:
     def _describe_postponement(
         self, cause: PostponementCause, kept: Collection[PeerRecord], reason: str, now: float
     ) -> Postponement | None:
-        unlisted = [
-            (peer.unlisted_since, peer.name) for peer in kept if peer.unlisted_since is not None
-        ]
+        omissions = ((peer.listing.unlisted_since, peer.name) for peer in kept)
+        unlisted = [(since, name) for since, name in omissions if since is not None]
         if not unlisted:
             return None
 
@@ -178,18 +177,16 @@ class Pruner:
 
     def deadline(self, peer: PeerRecord) -> float | None:
         """Return the earliest time to prune the peer, or None if discovery has not omitted it."""
-        if peer.missing_since is None:
+        if peer.listing.missing_since is None:
             return None
-        return max(peer.missing_since + self._options.prune_after, self._suspended_until)
+        return max(peer.listing.missing_since + self._options.prune_after, self._suspended_until)
 
     def finish(self, name: NodeName, now: float) -> bool:
         """Record that an attempt to prune the peer has ended. Return whether it disconnected.
 
         Only a successful disconnect counts against ``max_prune``.
         """
-        peer = self._peers.get(name)
-        if peer is not None and peer.connected and peer.pruning:
-            peer.pruning = False
+        if self.release(name):  # A disconnect would have released it.
             return False
 
         self._prune_times.append(now)
@@ -200,12 +197,12 @@ class Pruner:
         deadline = self.deadline(peer)
         if deadline is None:
             return False
-        return peer.missing_answers >= self._min_answers and now >= deadline
+        return peer.listing.missing_answers >= self._min_answers and now >= deadline
 
     def _is_eligible(self, peer: PeerRecord, visible: Collection[str] | None) -> bool:
-        if not peer.connected or peer.prune_exempt:
+        if not peer.connection.is_up or peer.listing.prune_exempt:
             return False
-        if peer.managed:
+        if peer.listing.managed:
             return True
         return self._options.prune == "all" and (visible is None or peer.name in visible)
 

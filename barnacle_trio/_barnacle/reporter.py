@@ -29,6 +29,11 @@ from .pruning import Postponement, PostponementCause
 logger = logging.getLogger("barnacle_trio.barnacle")
 
 INVALID_NAMES_MESSAGE = "[%s] ignoring %d of the strategy's names, which are not node names: %s"
+DISCOVERY_EVENTS = {
+    "complete": ("discovery_works", "discovery is complete"),
+    "partial": ("discovery_partial", "discovery is partial: "),
+    "failed": ("discovery_failed", "discovery failed: "),
+}
 MULTICAST_HINT = (
     "If nodes run on other hosts, their packets do not arrive here: many networks, "
     "including those of most clouds, do not forward multicast. "
@@ -70,7 +75,7 @@ class Reporter:
         self._invalid_names_log = SkippedItemsLog(logger, INVALID_NAMES_MESSAGE, self.name)
         self._crashes = CrashDeduplicator()
         self._logged_cause: PostponementCause | None = None
-        self._logged_problem: str | None = None
+        self._logged_outcome = DISCOVERY_EVENTS["complete"][1]
         self._has_warned = False  # A discovery warning was logged, and no recovery since.
 
     def attached(self) -> AbstractContextManager[None]:
@@ -103,8 +108,10 @@ class Reporter:
             for _ in self._overview.update_all(steady=listed):
                 await trio.lowlevel.checkpoint()
 
-    def record_postponement(self, postponement: Postponement | None) -> None:
+    def check_postponement(self, *, empty_answer: bool) -> None:
         """Store the reason why pruning is postponed, and log a warning when the cause changes."""
+        now = trio.current_time()
+        postponement = self._plan.pruner.postponement(now, empty_answer=empty_answer)
         self._postponement = postponement
         if postponement is None:
             self._logged_cause = None
@@ -113,13 +120,33 @@ class Reporter:
             event = "discovery_samples" if postponement.cause == "samples" else "pruning_postponed"
             self._log(event, logging.WARNING, postponement.text)
 
-    def record_success(self, partial_error: DiscoveryError | None) -> None:
-        self._count_round("complete" if partial_error is None else "partial", partial_error)
-        self._log_discovery_change(partial_error)
+    def record_round(self, error: DiscoveryError | None) -> None:
+        """Count a round that did not crash, and log its outcome if it differs from the last one."""
+        answer: AnswerKind = "complete"
+        if error is not None:
+            answer = "failed" if error.partial is None else "partial"
+        self._count_round(answer, error)
 
-    def record_failure(self, error: DiscoveryError) -> None:
-        self._count_round("failed", error)
-        self._log_discovery_change(error)
+        event, text = DISCOVERY_EVENTS[answer]
+        if error is not None:
+            text += shorten(error, 200)
+        if text == self._logged_outcome:
+            return
+        self._logged_outcome = text
+
+        is_problem = error is not None and not isinstance(error, DiscoveryWarmingUp)
+        if error is None and self._has_warned:
+            text = "discovery works again"
+        self._has_warned = is_problem or (self._has_warned and error is not None)
+        self._journal.record_change(
+            f"discovery of {self.name}",
+            event,
+            logging.WARNING if is_problem else logging.INFO,
+            text,
+            symptom=f"{text}; discovery is unstable",
+            barnacle=self.name,
+            error=error,
+        )
 
     def record_crash(self, error: Exception, delay: float) -> None:
         self._count_round("failed", error)
@@ -150,45 +177,6 @@ class Reporter:
         else:
             stats.failing_since = None
             stats.last_success = self._journal.now()
-
-    # -- Logs --------------------------------------------------------------------------------------
-
-    def _log_discovery_change(self, error: DiscoveryError | None) -> None:
-        """Log the outcome of discovery if it differs from the outcome that was logged last."""
-        if error is None:
-            event = "discovery_works"
-            problem = None
-        elif error.partial is None:
-            event = "discovery_failed"
-            problem = f"discovery failed: {shorten(error, 200)}"
-        else:
-            event = "discovery_partial"
-            problem = f"discovery is partial: {shorten(error, 200)}"
-
-        if problem == self._logged_problem:
-            return
-        self._logged_problem = problem
-
-        level = logging.INFO
-        if problem is None:
-            text = "discovery works again" if self._has_warned else "discovery is complete"
-            self._has_warned = False
-        else:
-            text = problem
-            if not isinstance(error, DiscoveryWarmingUp):
-                level = logging.WARNING
-                self._has_warned = True
-
-        symptom = f"{text}; discovery is unstable"
-        self._journal.record_change(
-            f"discovery of {self.name}",
-            event,
-            level,
-            text,
-            symptom=symptom,
-            barnacle=self.name,
-            error=error,
-        )
 
     def warn_if_alone(self) -> bool:
         """Log a warning if no other node is known. Return False if the check should be repeated.

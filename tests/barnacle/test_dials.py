@@ -8,8 +8,7 @@ import trio
 
 from barnacle_trio import NodeDown, NodeName, NodeUp, PeerUnreachable
 from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle
-from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF
-from barnacle_trio._barnacle.plan import MIN_HEALTHY_UPTIME
+from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
 from barnacle_trio.testing import HANG, FakeTransport
 from tests.support.barnacles import A, B, C, open_connected, open_world
