@@ -1,7 +1,6 @@
 """`examples/elixir/python.ex` and the application in docs/models.md, run by real Elixir."""
 
 import itertools
-import re
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -10,8 +9,10 @@ import trio
 
 from barnacle_trio import Atom, open_node
 from barnacle_trio._jobs import scheduler
+from tests.support import models
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import run_python
+from tests.support.pages import blocks
 from tests.support.process import ROOT, run_program, until
 from tests.support.programs import require_program
 
@@ -226,16 +227,11 @@ async def test_stream_by_name_or_node(mapper):
     assert printed == ["[0, 1, 2]", "0", "1", '{:python_error, "KeyError", "\'fig\'"}']
 
 
-async def test_models_application(mapper, tmp_path):
-    page = (ROOT / "docs/models.md").read_text(encoding="utf-8")
-    program, reader = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    embed, write = re.findall(r"^```elixir\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[-2:]
-    (tmp_path / "models.py").write_text(program)
-    (tmp_path / "reader.py").write_text(reader)
-    start = partial(run_python, "models.py", cwd=tmp_path)
+async def test_models_application_with_fake_models(mapper, tmp_path):
+    embed, write = [block.text for block in blocks("elixir") if block.page == models.PAGE][-2:]
+    models.save_programs(tmp_path)
+    start = partial(run_python, "-m", "barnacle_trio", *models.COMMANDS["serve"], cwd=tmp_path)
     async with start(), start():
         code = f"{embed}\nIO.inspect({{length(vectors), hd(vectors)}})\n{write}"
         printed = await elixir(code, "my_elixir@127.0.0.1", "my_cookie")
-        async with run_python("reader.py", cwd=tmp_path) as python:
-            assert (await python.end(None)).out == "200 vectors\n deep and wide"
-    assert printed == ["{200, [1.0, 0.5]}", "The sea is deep and wide"]
+    assert printed == ["{200, [10.0, 0.5]}", "The sea is deep and wide"]

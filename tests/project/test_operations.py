@@ -1,0 +1,158 @@
+"""Follow docs/operations.md, with real workers. Docker and systemd themselves do not run here."""
+
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+import trio
+import yaml
+
+from barnacle_trio import ConnectError, open_node
+from barnacle_trio.distribution._connections.tls import RELOAD_INTERVAL
+from tests.cli import served
+from tests.lab.network import open_lan
+from tests.support.beam import COOKIE, unique
+from tests.support.cli_lab import barnacle, command, environ, serving, tls_flags
+from tests.support.kube_server import open_namespace
+from tests.support.page_client import ask
+from tests.support.pages import blocks
+from tests.support.process import ROOT, run_program
+from tests.support.programs import require_program
+from tests.support.tls_lab import Lab
+
+pytestmark = pytest.mark.slow
+
+SHOP = """
+from barnacle_trio import remote
+
+@remote
+def greet(name: str) -> str:
+    return f"Hello, {name}"
+"""
+FORWARDER = """
+import sys, trio
+
+async def copy(source, target):
+    async for data in source:
+        await target.send_all(data)
+
+async def forward(outside):
+    async with await trio.open_tcp_stream(sys.argv[1], 9100) as inside, trio.open_nursery() as both:
+        both.start_soon(copy, inside, outside)
+        both.start_soon(copy, outside, inside)
+
+async def main():
+    listeners = await trio.open_tcp_listeners(9100, host="127.0.0.1")
+    print("forwarding", flush=True)
+    await trio.serve_listeners(forward, listeners)
+
+trio.run(main)
+"""
+
+
+def texts(language):
+    return [block.text for block in blocks(language) if block.page == "docs/operations.md"]
+
+
+@pytest.fixture
+def shop(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP)
+    return tmp_path
+
+
+def test_systemd_accepts_the_units(tmp_path):
+    analyze = require_program("systemd-analyze")
+    for text in texts("ini"):
+        name = text.splitlines()[0].rpartition("/")[2]
+        (tmp_path / name).write_text(text.replace("/srv/shop/.venv/bin/barnacle", sys.executable))
+
+    units = [tmp_path / "shop@1.service", tmp_path / "barnacle-epmd.service"]
+    result = subprocess.run([analyze, "verify", *units], capture_output=True, check=True, text=True)
+    assert str(tmp_path) not in result.stderr  # Unknown keys are only warnings.
+
+
+async def test_command_of_the_systemd_unit(shop):
+    line = re.search(r"barnacle serve (.*)", texts("ini")[0])[1]
+    arguments = line.replace("%i", "1").replace("10.0.0.7", "127.0.0.1").split()
+    async with serving(*arguments, cwd=shop) as worker:
+        assert (worker.name, (await worker.end()).code) == ("shop1@127.0.0.1", 0)
+
+
+@pytest.mark.needs_hosts
+async def test_port_forward_into_a_network_namespace(shop):
+    [text] = texts("sh")
+    serve, call = (shlex.split(line) for line in re.findall(r"barnacle (.*)", text))
+    env = environ(BARNACLE_COOKIE="5f" * 32, PYTHONPATH=str(ROOT))
+
+    with open_lan(["host", "container"]) as lan:
+
+        def start(where, *words):
+            return run_program(*lan[where].command("env", "-C", shop, *words), env=env)
+
+        async with (
+            start("container", *command(*serve)) as worker,
+            start("host", sys.executable, "-c", FORWARDER, lan["container"].address) as forwarder,
+        ):
+            await worker.line(" serves greet")
+            await forwarder.line("forwarding")
+            async with start("host", *command(*call)) as caller:
+                assert (await caller.end(None)).out == '"Hello, Ann"\n'
+
+
+def test_api_server_accepts_the_manifests(tmp_path, kube_folder):
+    service, deployment = yaml.safe_load_all(*texts("yaml"))
+    query = "?dryRun=All&fieldValidation=Strict"
+    with open_namespace(kube_folder, tmp_path) as kube:
+        kube.server.request("POST", f"/api/v1/namespaces/{kube.name}/services{query}", service)
+        path = f"/apis/apps/v1/namespaces/{kube.name}/deployments{query}"
+        spec = kube.server.request("POST", path, deployment)["spec"]
+    assert spec["template"]["metadata"]["labels"] == service["spec"]["selector"]
+
+
+async def test_command_of_the_pod_answers_its_probes(shop, port):
+    _service, deployment = yaml.safe_load_all(*texts("yaml"))
+    [container] = deployment["spec"]["template"]["spec"]["containers"]
+    probes = [container[key]["httpGet"] for key in container if key.endswith("Probe")]
+    assert probes == [{"path": "/ready", "port": 4370}] * 3
+
+    arguments = [word.replace("0.0.0.0:4370", f"127.0.0.1:{port}") for word in container["command"]]
+    async with serving(*arguments[2:], cwd=shop, env=environ(BARNACLE_PAGE_TOKEN="t" * 32)):
+        assert (await ask(port, "/ready")).status == 200
+
+
+async def test_callers_use_the_workers_that_share_their_cookie(tmp_path):
+    new_cookie = environ(BARNACLE_COOKIE="the new cookie")
+    call = ("call", "wait_in_thread", tmp_path)
+    async with serving(served.__name__) as old, serving(served.__name__, env=new_cookie) as new:
+        assert (await barnacle(*call)).out == f"{old.process.pid}\n"
+        assert (await barnacle(*call, env=new_cookie)).out == f"{new.process.pid}\n"
+
+
+async def test_ca_rotation_needs_no_restart(tmp_path):
+    old, new = Lab(tmp_path / "old"), Lab(tmp_path / "new")
+    old_ca, new_ca = old.ca_file.read_bytes(), new.ca_file.read_bytes()
+    files = old.options()  # These paths stay, and their contents change.
+    outdated = old.options(file="outdated")
+
+    async def call_with(tls):
+        async with open_node(unique("caller"), cookie=COOKIE, tls=tls, hidden=True) as caller:
+            return await caller.run(served.move.options(node=worker.name), served.Point(0))
+
+    async with (
+        serving(served.__name__, *tls_flags(files)) as worker,
+        open_node(unique("steady"), cookie=COOKIE, tls=files, hidden=True) as steady,
+    ):
+        await steady.connect(worker.name)
+        for step in (
+            lambda: old.ca_file.write_bytes(old_ca + new_ca),
+            lambda: old.write(new.ca.issue_cert("127.0.0.1")),
+            lambda: old.ca_file.write_bytes(new_ca),
+        ):
+            step()
+            await trio.sleep(RELOAD_INTERVAL)
+            assert await call_with(files) == await steady.run(served.move, served.Point(0))
+
+        with pytest.raises(ConnectError):
+            await call_with(outdated)
