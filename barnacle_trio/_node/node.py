@@ -389,9 +389,9 @@ class Node:
         Leaving the block closes the remote generator. No item is lost if a read is cancelled. If
         the generator raises an exception, the items that it yielded before arrive first.
 
-        Pass a remote function and its arguments. The node with the fewest open streams of that
-        function runs it. Errors are those of `run`. A ``timeout`` covers the whole stream, and
-        ``retries`` apply only until the first item has arrived.
+        Pass a remote function and its arguments. The stream waits in the same queue as calls, and
+        takes the first free slot on any worker. Errors are those of `run`. A ``timeout`` covers the
+        whole stream, and ``retries`` apply only until the first item has arrived.
 
         The form ``stream(dest, argument)`` reads from `serve_stream`, and passes any term without
         conversion. ``dest`` is ``(name, node)``, the server's pid, a `GlobalName`, or just the
