@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import signal
 import sys
 from contextlib import AsyncExitStack
 
@@ -13,6 +14,7 @@ from tests.lab.network import open_lan
 from tests.support.cli_lab import run_python
 from tests.support.elixir import elixir_environment
 from tests.support.pages import PAGES, blocks, normalize
+from tests.support.platforms import needs_posix
 from tests.support.process import ROOT, WAIT_TIMEOUT, run_program
 
 TUTORIAL = "docs/tutorial.md"
@@ -116,6 +118,36 @@ async def test_readme_call_from_elixir(readme):
             result = await elixir.end(None)
 
     assert result.out == "true\n", result
+
+
+@pytest.mark.slow
+@needs_posix("SIGINT")
+async def test_tutorial_cluster(tutorial):
+    async with tutorial.start("python watch.py ann") as ann:
+        async with tutorial.start("python watch.py bob") as bob:
+            await ann.line("up: bob@127.0.0.1")
+            await bob.line("up: ann@127.0.0.1")
+            await bob.kill()
+
+        await ann.line("down: bob@127.0.0.1 lost")
+        async with tutorial.start("python watch.py bob") as bob:
+            await ann.wait(lambda: len(ann.lines) == 3)
+            assert "\n".join(["```text", *ann.lines, "```"]) in PAGES[TUTORIAL]
+            await bob.line("up: ann@127.0.0.1")
+            await bob.end(signal.SIGINT)
+        await ann.line("down: bob@127.0.0.1 left")
+
+        await tutorial.check_output(tutorial.start("python control.py"), "control.py")
+
+        async with tutorial.start("python tree.py") as erin:
+            await erin.line("working")
+            await ann.line("up: erin@127.0.0.1")
+            assert [line for line in ann.lines if "erin" in line] == ["up: erin@127.0.0.1"]
+            result = await erin.end(signal.SIGINT)
+
+    assert result.out == tutorial.block("tree.py").prints
+    assert result.err.count("[worker] crashed; restarting") == 2
+    assert result.err.endswith("\nKeyboardInterrupt\n")
 
 
 async def test_tutorial_call_and_errors(tutorial):
