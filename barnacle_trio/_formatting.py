@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import accumulate
 
+_GAP = " [...] "
+
 
 def shorten(value: object, limit: int = 80) -> str:
     """Quote, escape and truncate a string from a peer or a user, so that it fits in a log line."""
@@ -19,13 +21,22 @@ def shorten(value: object, limit: int = 80) -> str:
 
 
 def one_line(value: object, limit: int = 200) -> str:
-    """Format an untrusted value as one line, truncated and without control characters."""
-    text = str(value) or type(value).__name__
-    if len(text) <= limit and text.isprintable():
+    """Format an untrusted value as one truncated line, without quotes or control characters."""
+    text = value if isinstance(value, str) else str(value) or type(value).__name__
+    line = text[:limit]
+    if not line.isprintable():
+        words = " ".join(line.split())
+        line = "".join(char if char.isprintable() else _escape(char) for char in words)
+    return line if max(len(text), len(line)) <= limit else f"{line[:limit]}..."
+
+
+def cut_middle(text: str, limit: int) -> str:
+    """Cut the middle out of a long message, because its end often says what to do."""
+    if len(text) <= limit:
         return text
 
-    line = "".join(char if char.isprintable() else " " for char in text[: limit + 1])
-    return line if len(text) <= limit else f"{line[:limit]}..."
+    tail = limit // 4
+    return text[: limit - tail - len(_GAP)] + _GAP + text[-tail:]
 
 
 def safe_repr(value: object, limit: int = 80) -> str:

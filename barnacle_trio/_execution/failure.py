@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from barnacle_trio._errors import ProcessExit, RemoteError, printable
+from barnacle_trio._formatting import cut_middle
 from barnacle_trio._util.user_code import Contained
 from barnacle_trio.etf import Atom, Limits
 
@@ -33,7 +34,6 @@ _NOTE = Atom("note")
 
 _OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._remote.", "barnacle_trio._util.")
 _FAILURE_ATTRIBUTE = "_barnacle_failure"  # Of an exception that stands for a remote one.
-_ELLIPSIS = " [...] "
 
 
 class Frame(NamedTuple):
@@ -106,7 +106,7 @@ class Failure:
     def capture(error: BaseException) -> Failure:
         """Convert an exception to a `Failure`. Exception groups of one member are unwrapped."""
         if isinstance(error, DeclaredError):
-            note = _shorten(error.note, MAX_REASON_CHARS)
+            note = cut_middle(error.note, MAX_REASON_CHARS)
             return replace(Failure.capture(error.error), raised=error.term, note=note)
         if isinstance(error, Contained):
             error = error.error
@@ -145,7 +145,11 @@ class Failure:
     def python_error(self) -> tuple[Atom, bytes, bytes]:
         """The term ``{python_error, Type, Text}``."""
         type_name, message = self.passed_on_as or (self.type_name, self.message)
-        return PYTHON_ERROR, _to_binary(type_name), _to_binary(_shorten(message, MAX_REASON_CHARS))
+        return (
+            PYTHON_ERROR,
+            _to_binary(type_name),
+            _to_binary(cut_middle(message, MAX_REASON_CHARS)),
+        )
 
     def take_exception(self) -> BaseException | None:
         """Return `exception` and forget it, so that the function's variables can be freed."""
@@ -265,7 +269,7 @@ def _describe(
             frames=frames[-MAX_FRAMES:],
             # A rebuilt exception was declared by the inner function, not by the one that fails now.
             raised=remote.raised if isinstance(error, RemoteError) else None,
-            passed_on_as=(_type_name(type(error)), _shorten(_message(error), MAX_MESSAGE_CHARS)),
+            passed_on_as=(_type_name(type(error)), cut_middle(_message(error), MAX_MESSAGE_CHARS)),
             erlang=erlang,
             exception=exception,
         )
@@ -284,7 +288,7 @@ def _describe(
 
     return Failure(
         type_name=_type_name(type(error)),
-        message=_shorten(_message(error), MAX_MESSAGE_CHARS),
+        message=cut_middle(_message(error), MAX_MESSAGE_CHARS),
         frames=extract_frames(error),
         cause=cause,
         members=members,
@@ -363,13 +367,3 @@ def _to_text(term: Any, max_chars: int = MAX_FRAME_CHARS) -> str:
     if type(term) is not bytes:
         return ""
     return term[: 4 * max_chars].decode("utf-8", "replace")[:max_chars]
-
-
-def _shorten(text: str, max_chars: int) -> str:
-    """Cut the middle out of a long message, because its end often says what to do."""
-    if len(text) <= max_chars:
-        return text
-
-    tail = max_chars // 4
-    head = max_chars - tail - len(_ELLIPSIS)
-    return text[:head] + _ELLIPSIS + text[-tail:]

@@ -12,7 +12,8 @@ from datetime import datetime, tzinfo
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from .conditions import CONDITION_ORDER, CONNECTED, MISSING, format_duration, one_line
+from barnacle_trio._formatting import one_line
+from .conditions import CONDITION_ORDER, CONNECTED, MISSING, format_duration
 
 TITLE_WIDTH = 76  # characters before the time in the first line
 MAX_PEER_ROWS = 20  # unless all peers are requested

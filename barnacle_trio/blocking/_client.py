@@ -18,6 +18,7 @@ from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName, is_valid_host
 from barnacle_trio._node.open import MAX_MESSAGE
 from barnacle_trio._remote.function import RemoteFunction, definition_of, options_of
+from barnacle_trio._strategy import AnyStrategy
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
 from ._loop import LoopPerProcess
@@ -25,7 +26,7 @@ from ._operation import CallerIterator, Loop, Operation, iterate_blocking, run_b
 from ._session import ClientSettings, Session, open_session
 
 if TYPE_CHECKING:
-    from barnacle_trio import Atom, Job, Strategy, TlsOptions
+    from barnacle_trio import Atom, Job, TlsOptions
     from barnacle_trio.epmd import PortMapper
 
 P = ParamSpec("P")
@@ -68,7 +69,7 @@ class Client:
 
     def __init__(
         self,
-        strategy: Strategy | None = None,
+        strategy: AnyStrategy | None = None,
         *,
         cookie: str | bytes | None = None,
         host: str | None = None,

@@ -13,7 +13,7 @@ from barnacle_trio._names import NodeName
 from barnacle_trio._node.erl_flags import erl_flags
 from barnacle_trio._node.options import NAME_VARIABLE, NodeOptions
 from barnacle_trio._node.setup import options_from_environment
-from barnacle_trio._strategy import SERVE_MODE, ServeMode, Strategy, strategy_label
+from barnacle_trio._strategy import SERVE_MODE, AnyStrategy, ServeMode, Strategy, strategy_label
 from barnacle_trio._util.anonymous_names import ANONYMOUS_PREFIX, release_basename, reserve_basename
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.environment import read_variable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 class ClientSettings:
     """The arguments of `Client`."""
 
-    strategy: Strategy | None
+    strategy: AnyStrategy | None
     cookie: str | bytes | None = field(repr=False)
     host: str | None
     tls: TlsOptions | None
@@ -110,7 +110,7 @@ def _client_options(inherited: NodeOptions, settings: ClientSettings) -> NodeOpt
     )
 
 
-def _replace_basename(strategy: Strategy, old: str, new: str) -> Strategy:
+def _replace_basename(strategy: AnyStrategy, old: str, new: str) -> Strategy:
     """Correct the names from strategies that expect peers to have the local base name."""
     return barnacle_trio.rename(
         strategy, lambda name: f"{new}@{name.host}" if name.basename == old else name

@@ -418,6 +418,7 @@ def alone_warnings(caplog):
     ("make_strategy", "expected"),
     [
         (lambda: epmd([A]), "epmd:local@127.0.0.1"),
+        (local_epmd, "local-epmd"),
         (lambda: gossip(insecure=True), "do not forward multicast"),
         (lambda: merge(epmd([A]), gossip(insecure=True)), "multicast"),
     ],

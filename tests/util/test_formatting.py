@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from barnacle_trio._formatting import safe_repr, shorten
+from barnacle_trio._formatting import one_line, safe_repr, shorten
 
 
 def test_shorten_escapes_and_truncates():
@@ -27,3 +27,10 @@ def test_shorten_escapes_and_truncates():
 )
 def test_safe_repr(value, expected):
     assert safe_repr(value) == expected
+
+
+def test_one_line():
+    assert one_line("a  b") == "a  b"
+    assert one_line("a\r\n  b\x1b") == r"a b\x1b"
+    assert one_line("\x00" * 10, 20) == r"\x00" * 5 + "..."
+    assert (one_line(""), one_line(KeyError())) == ("", "KeyError")

@@ -34,7 +34,7 @@ from barnacle_trio._util.validation import check_seconds, parse_address
 from barnacle_trio.strategies._base import (
     SKIPPED_ITEMS_MESSAGE,
     FunctionStrategy,
-    one_line,
+    first_line,
     time_to_answer,
 )
 from barnacle_trio.strategies._port_mappers import NodeNamer, format_address, is_unusable
@@ -320,7 +320,7 @@ async def query_records(resolver: Resolver, name: Name, rdtype: str) -> tuple[Rd
             raise NoSuchName(f"{name} {rdtype}: no such name") from error
         except (DNSException, OSError) as error:
             raise DiscoveryError(
-                f"{name} {rdtype}: {one_line(str(error) or type(error).__name__)}"
+                f"{name} {rdtype}: {first_line(str(error) or type(error).__name__)}"
             ) from error
 
         # Read every record set, not only the one that the first alias points to. Some servers
