@@ -17,7 +17,7 @@ from pydantic_core import PydanticCustomError
 
 from barnacle_trio import ConfigurationError, ConversionError, RemoteError, remote
 from barnacle_trio._remote.protocol import ARGS, KWARGS
-from tests.remote.shop import nap, open_cluster, read
+from tests.remote.shop import ONE, nap, open_cluster, read
 
 
 def import_or_skip(module):
@@ -296,7 +296,7 @@ class Pin:
         int(self.digits)
 
 
-async def test_malformed_request_shows_no_values(caplog):
+async def test_invalid_request_shows_no_values(caplog):
     @remote
     async def log_in(pin: Pin) -> None: ...
 
@@ -307,6 +307,8 @@ async def test_malformed_request_shows_no_values(caplog):
             with pytest.raises(RemoteError, match="expected a map") as caught:
                 await caller.run_job("remote:log_in", request)
             errors.append(caught.value)
+        with pytest.raises(RemoteError, match=r"log_in\(\): pin") as caught:
+            await caller.rpc(ONE, "python", "log_in", {"digits": secret})
 
     shown = [
         line for error in (*errors, caught.value) for line in traceback.format_exception(error)
