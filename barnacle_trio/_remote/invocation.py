@@ -8,7 +8,6 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from functools import partial
 from typing import Any, Self
 
 import trio
@@ -16,7 +15,7 @@ import trio
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.item_buffer import check_yields_items
 from barnacle_trio.etf import Limits
-from .batches import Arguments, call_as_batch, call_with_lists, split_results
+from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
 
@@ -40,19 +39,14 @@ class Invoker:
         self.node = node
         self._limits = limits
         self._is_declaration = function is definition.function and options.batch is None
-        self._takes_batches = (options.batch or 1) > 1
-
-        if options.wrapper is not None:
-            function = options.wrapper
-        elif options.batch == 1:
-            function = partial(call_as_batch, self.signature, function)
-        self.function = function
+        self.function = function if options.wrapper is None else options.wrapper
+        self.batch = options.batch if options.wrapper is None else None  # It takes single calls.
 
     def create_handler(self, *, is_async: bool) -> Handler:
         """Return a handler of the same kind as the function, so that it gets the right executor."""
         if self.signature.is_stream:
             create = _async_stream_handler if is_async else _stream_handler
-        elif self._takes_batches:
+        elif self.batch is not None:
             create = _async_batch_handler if is_async else _batch_handler
         else:
             create = _async_call_handler if is_async else _call_handler
@@ -192,15 +186,18 @@ async def _resolve(result: Any) -> Any:
 
 
 class _Batch:
-    """Calls that run together. `outcomes` gets a term or an exception for each of them.
+    """Calls that run together. The outcome of each is a term or an exception.
 
     In a ``with`` block, the span of the first call is current, and an `Exception` becomes the
     outcome of all unfinished calls.
     """
 
-    def __init__(self, invoker: Invoker, requests: list[Any]) -> None:
+    def __init__(self, invoker: Invoker, requests: Any) -> None:
+        if invoker.batch == 1:  # The worker then passes a request by itself.
+            requests = [requests]
+
         self._invoker = invoker
-        self.outcomes: list[Any] = [None] * len(requests)
+        self._outcomes: list[Any] = [None] * len(requests)
         self._arguments: list[Arguments] = []
         self._unfinished = {  # Spans, by the index of the call.
             index: start_server_span(invoker.definition.name, invoker.node, request)
@@ -235,8 +232,16 @@ class _Batch:
             except Exception as error:
                 self._end(index, error, error)
 
+    def reply(self) -> Any:
+        """Return the outcomes, or with ``batch=1``, return or raise the only one."""
+        if self._invoker.batch != 1:
+            return self._outcomes
+        if isinstance(self._outcomes[0], BaseException):
+            raise self._outcomes.pop()
+        return self._outcomes[0]
+
     def _end(self, index: int, outcome: Any, error: BaseException | None = None) -> None:
-        self.outcomes[index] = outcome
+        self._outcomes[index] = outcome
         end_span(self._unfinished.pop(index), error)
 
     def _end_all(self, outcome: BaseException, error: BaseException) -> None:
@@ -255,28 +260,28 @@ class _Batch:
 
 
 def _batch_handler(invoker: Invoker) -> Handler:
-    def handle(requests: list[Any]) -> Any:
+    def handle(requests: Any) -> Any:
         with _Batch(invoker, requests) as batch:
             results = batch.start()
             if inspect.iscoroutine(results):
                 return _finish_batch(batch, results)
             batch.complete(results)
-        return batch.outcomes
+        return batch.reply()
 
     return handle
 
 
-async def _finish_batch(batch: _Batch, results: Awaitable[Any]) -> list[Any]:
+async def _finish_batch(batch: _Batch, results: Awaitable[Any]) -> Any:
     with batch:
         batch.complete(await results)
-    return batch.outcomes
+    return batch.reply()
 
 
 def _async_batch_handler(invoker: Invoker) -> Handler:
-    async def handle(requests: list[Any]) -> list[Any]:
+    async def handle(requests: Any) -> Any:
         with _Batch(invoker, requests) as batch:
             batch.complete(await _resolve(batch.start()))
-        return batch.outcomes
+        return batch.reply()
 
     return handle
 

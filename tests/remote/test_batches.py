@@ -150,6 +150,16 @@ async def test_wrong_results_fail_all_calls(results, problem):
             assert f"one result for each call: {problem}" in error.message
 
 
+async def test_wrong_result_of_a_batch_of_one_is_not_a_listed_exception():
+    async with open_cluster(scale.implement(lambda _, factor: 7, batch=1)) as (caller, _):
+        with pytest.raises(RemoteError, match="one result for each call: got int"):
+            await caller.run(scale, 1)
+
+    async with open_cluster(scale.implement(scale_all_async, batch=1)) as (caller, _):
+        with pytest.raises(Negative):
+            await caller.run(scale, -1)
+
+
 async def test_array_is_split_into_rows():
     @remote
     def embed(text: str) -> np.ndarray:
