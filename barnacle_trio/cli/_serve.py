@@ -103,7 +103,7 @@ def serve(
         adapters.append(django.with_fresh_connections)
 
     functions = _apply_limits(load_functions(targets), limits)
-    _configure_logging(verbose)
+    _configure_logging(verbose, expects_peers=bool(strategy_words(strategy)))
 
     worker = ModuleWorker(functions, node, discovery, grace, page_options)
     if loop == "asyncio":
@@ -273,9 +273,13 @@ def _apply_limits(functions: Iterable[Function], limits: dict[str, int]) -> list
     return list(by_name.values())
 
 
-def _configure_logging(verbosity: int) -> None:
+def _configure_logging(verbosity: int, *, expects_peers: bool) -> None:
     """Log to standard error, with tracebacks, unless the user's module has set up logging."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    if not expects_peers:  # A single worker is normal, because hidden callers do not count as peers.
+        logging.getLogger("barnacle_trio.barnacle").addFilter(
+            lambda record: getattr(record, "barnacle.event", None) != "alone"
+        )
     if verbosity:
         logging.getLogger("barnacle_trio").setLevel(
             logging.DEBUG if verbosity > 1 else logging.INFO

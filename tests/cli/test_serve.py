@@ -227,6 +227,17 @@ async def test_environment_sets_name_and_strategy():
             assert not other.nodes.value
 
 
+@pytest.mark.slow
+async def test_only_a_worker_with_a_strategy_warns_that_it_is_alone(tmp_path, port):
+    (nobody := tmp_path / "nodes").touch()
+    async with (
+        serving(MODULE, "--fixed-port", port) as single,
+        serving(MODULE, "--strategy", f"node-file:{nobody}") as lonely,
+    ):
+        await lonely.wait(lambda: "is alone" in lonely.err)
+        assert (await single.end()).err == ""
+
+
 async def test_tls_and_fixed_port(tmp_path, port):
     tls = Lab(tmp_path).options()
     dials_only = NodeOptions(name=NodeName(unique("caller")), listens=False)
