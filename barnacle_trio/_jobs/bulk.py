@@ -13,9 +13,8 @@ from typing import Any, Self, TypeAlias
 import trio
 
 from barnacle_trio._util.background import open_background
-from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio.etf import EncodeError
-from .dispatcher import PendingJob, RetryPolicy
+from .backlog import PendingJob, RetryPolicy
 from .job import Job, Result
 from .slots import slot_released
 from .submitter import Submitter
@@ -28,8 +27,10 @@ MAX_OPEN_JOBS = 1000
 MAX_BUFFERED_BYTES = 64 * 1024 * 1024
 # Seconds for which a task reads arguments or buffered results before it lets other tasks run.
 CHECKPOINT_INTERVAL = 0.002
-# An iterable that blocks the event loop for this many seconds is logged.
+# An iterable is logged once it has blocked the event loop for this many seconds in all.
 BLOCKING_WARNING_SECONDS = 0.5
+# Only the elements that take at least this many seconds count towards that.
+MIN_BLOCKING_SECONDS = 0.02
 
 Arguments: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 
@@ -57,6 +58,8 @@ class Feeder:
     must raise if the node was closed. It is called repeatedly to check for that.
     """
 
+    method = "run_jobs"  # For logs.
+
     def __init__(self, get_submitter: Callable[[], Submitter], policy: RetryPolicy) -> None:
         self._get_submitter = get_submitter
         self._submitter = get_submitter()
@@ -75,7 +78,7 @@ class Feeder:
         self._changed = trio.lowlevel.ParkingLot()
 
         self._last_checkpoint = perf_counter()
-        self._log = RateLimitedLogger(logger, interval=math.inf)
+        self._blocked_seconds = 0.0
 
     @property
     def is_finished(self) -> bool:
@@ -118,10 +121,13 @@ class Feeder:
 
         # Iterating cannot move to a thread: a SQLite cursor, for example, only works in the thread
         # that created it.
+        asked_at = perf_counter()
         for argument in arguments:
+            if (seconds := perf_counter() - asked_at) >= MIN_BLOCKING_SECONDS:
+                self._record_blocking(arguments, seconds)
             if not self._submit(argument):
-                self._warn_if_blocked(arguments)
                 await self._pause()
+            asked_at = perf_counter()
 
     def _create_job(self, argument: Any) -> PendingJob | Job:
         """Return the job for an argument, or a failed `Job` if the argument cannot be sent."""
@@ -160,14 +166,16 @@ class Feeder:
             return False
         return not self._unsent or len(self._unsent) < self._submitter.capacity
 
-    def _warn_if_blocked(self, arguments: Iterable[Any]) -> None:
-        seconds = perf_counter() - self._last_checkpoint
-        if seconds > BLOCKING_WARNING_SECONDS:
-            self._log.warning(
-                "the iterable of run_jobs (%s) blocked the event loop for %.1f s: pass an async "
+    def _record_blocking(self, arguments: Iterable[Any], seconds: float) -> None:
+        was_logged = self._blocked_seconds > BLOCKING_WARNING_SECONDS
+        self._blocked_seconds += seconds
+        if self._blocked_seconds > BLOCKING_WARNING_SECONDS and not was_logged:
+            logger.warning(
+                "the iterable of %s (%s) blocked the event loop for %.1f s: pass an async "
                 "iterable, which can wait in trio.to_thread.run_sync",
+                self.method,
                 getattr(arguments, "__qualname__", type(arguments).__qualname__),
-                seconds,
+                self._blocked_seconds,
             )
 
     def job_sent(self, job: PendingJob) -> None:

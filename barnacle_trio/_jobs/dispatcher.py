@@ -5,103 +5,40 @@ from __future__ import annotations
 import itertools
 import math
 import random
-from collections import OrderedDict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
-from barnacle_trio._errors import ProcessDown
+from barnacle_trio._errors import ProcessDown, copy_exception
 from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Atom, Pid
-from .fair_queue import FairQueue
+from .averages import MovingAverage
+from .backlog import Backlog, PendingJob
 from .job import Job, JobTimeoutError
-from .protocol import ENTRY_BYTES, Payload
+from .protocol import ENTRY_BYTES, BacklogReport
+from .routing import Prober, ReceivedGrant, Routing, WorkerLink
 
 # An argument up to this size is offered to a worker that seems idle, which saves a round trip.
 MAX_OFFER_BYTES = 1024
 # Seconds for which a retried job waits for a different worker before it may go to the same one.
 OTHER_WORKER_TIMEOUT = 0.05
-# Seconds for which a worker gets no jobs after it refused a gen_server call, or was lost.
+# Seconds for which a worker gets no jobs after it refused a gen_server call.
 BUSY_BACKOFF = 0.02
+# Seconds for which a worker gets no jobs after it was lost. If it reconnects sooner, this applies
+# only to the jobs that were lost with it, since one of them may have been the cause.
 LOST_BACKOFF = 2.0
 # If jobs take fewer seconds than this, a worker that only answers gen_server calls gets its next
 # job before it has finished the current one.
 SHORT_JOB_SECONDS = 0.05
 # Seconds for which jobs wait without any worker before that is reported.
 NO_WORKER_WARNING_DELAY = 3.0
+# The minimum seconds between two searches for such jobs.
+NO_WORKER_CHECK_INTERVAL = 0.1
+# While calls wait, workers get a `BacklogReport` at this interval, in seconds.
+REPORT_INTERVAL = 1.0
+# They get one sooner if the time left that they know is wrong by this fraction.
+DEADLINE_TOLERANCE = 1 / 8
 
 _SYSTEM_LIMIT = Atom("system_limit")
-
-
-class RetryPolicy(NamedTuple):
-    """How long an attempt at a job may take, and how often the job is attempted again."""
-
-    timeout: float = math.inf
-    retries: int = 0  # After an exception or a timeout.
-    retries_after_loss: int = 9
-
-
-class JobOwner(Protocol):
-    """A caller that waits for jobs. No method may call back into the dispatcher."""
-
-    def job_sent(self, job: PendingJob) -> None:
-        """Called when one of this owner's jobs has been sent to a worker."""
-
-    def job_done(self, job: PendingJob, result: Job, size: int) -> None:
-        """Receive the final result of a job. ``size`` is the result's encoded size in bytes."""
-
-
-@dataclass(eq=False, slots=True)
-class PendingJob:
-    """A job that has no final result yet."""
-
-    owner: JobOwner
-    lane: object  # The job's sub-queue in the `FairQueue`. Lanes are served round-robin.
-    argument: Any
-    payload: Payload  # The encoded argument.
-    policy: RetryPolicy
-
-    failures: int = 0
-    losses: int = 0
-    last_loss: Exception | None = None
-    needs_grant: bool = False
-    last_worker: WorkerLink | None = None
-
-    # The current attempt.
-    worker: WorkerLink | None = None
-    attempt: int = 0
-    sent_at: float = 0.0
-
-    @property
-    def is_retry(self) -> bool:
-        return self.last_worker is not None
-
-
-class ReceivedGrant(NamedTuple):
-    """A worker's permission to send jobs."""
-
-    number: int
-    max_jobs: int
-    target_bytes: int  # For all jobs together. A single job may be larger.
-    max_bytes: int  # For one argument.
-
-
-@dataclass(eq=False, slots=True)
-class WorkerLink:
-    """What a submitter knows about one worker."""
-
-    pid: Pid
-    node: NodeName
-    # False for a GenServer or a worker of an older release, which only answer gen_server calls.
-    has_queue: bool
-    slots: int = 0  # Zero once the worker has left its `pg` group.
-    capacity: int = 0  # How many jobs the worker takes at once: slots times jobs per grant.
-    reserved: int = 0  # The number of ready jobs that was last announced to this worker.
-    backoff_until: float = -math.inf
-    has_replied: bool = False  # Whether the worker is known to have opened the session.
-    is_closing: bool = False  # Whether the worker has announced that it starts no more jobs.
-    grants: list[ReceivedGrant] = field(default_factory=list)
-    attempts: dict[int, PendingJob] = field(default_factory=dict)
 
 
 class DispatcherOutput(Protocol):
@@ -109,6 +46,9 @@ class DispatcherOutput(Protocol):
 
     def send_reserve(self, worker: WorkerLink) -> None:
         """Tell a worker how many jobs are ready for it. That number is ``worker.reserved``."""
+
+    def send_backlog(self, worker: WorkerLink, report: BacklogReport) -> None:
+        """Tell a worker how many calls are waiting, and how much time they have left."""
 
     def send_jobs(self, worker: WorkerLink, grant: int | None, jobs: list[PendingJob]) -> None:
         """Send jobs to a worker, in reply to the grant (permission to send) numbered ``grant``.
@@ -122,61 +62,76 @@ class DispatcherOutput(Protocol):
     def forget_worker(self, worker: WorkerLink) -> None:
         """Release the resources, such as the monitor, that belong to a worker that is gone."""
 
-    def report_no_worker(self) -> None:
-        """Warn that jobs are waiting and that no node has a worker for them."""
+    def report_no_worker(self) -> Exception | None:
+        """Handle jobs that have no worker. Return their error, or None to let them wait."""
 
 
 class Dispatcher:
     """Queues the jobs of one submitter, and assigns them to workers.
 
     Call `dispatch` after calling any other method, and again at the deadline that it returns.
+    ``is_for_calls`` says that the jobs are the calls of a remote function.
     """
 
-    def __init__(self, output: DispatcherOutput, *, is_nested: bool) -> None:
+    def __init__(
+        self, output: DispatcherOutput, prober: Prober, *, is_nested: bool, is_for_calls: bool
+    ) -> None:
         self._output = output
         self._is_nested = is_nested
+        self._is_for_calls = is_for_calls
         self.workers: dict[Pid, WorkerLink] = {}
+        self.backlog = Backlog()
         self.capacity = 0  # Of all workers together.
         self.submitted = 0
 
-        self._backlog: FairQueue[object, PendingJob] = FairQueue()
-        # Retried jobs that wait for a different worker, each with the deadline of that wait.
-        self._retries: OrderedDict[PendingJob, float] = OrderedDict()
+        self._routing = Routing(self.workers, prober)
         self._attempt_numbers = itertools.count(1)
         self._next_timeout = math.inf  # No attempt times out earlier.
-        self._plain_call_seconds = 0.0  # A moving average.
-        self._warn_at: float | None = None  # Infinite once the missing worker was reported.
+        self._next_report = math.inf
+        # The length and the abandoned jobs in the last report, if all workers got the same one.
+        self._reported: tuple[int, int] | None = (0, 0)
+        self._plain_call_seconds = MovingAverage()
+        # None while there are workers, and infinite once their absence was logged.
+        self._next_worker_check: float | None = None
 
     @property
     def waiting(self) -> int:
         """The number of jobs that are waiting to be sent to a worker."""
-        return len(self._backlog) + len(self._retries)
+        return self.backlog.length
 
     # -- callers ----------------------------------------------------------------------------------
 
-    def add(self, job: PendingJob) -> None:
+    def add(self, job: PendingJob, now: float) -> None:
         """Queue a new job."""
-        self._backlog.add(job.lane, job)
+        job.queued_at = now
+        self.backlog.add(job)
 
     def cancel(self, job: PendingJob) -> None:
         """Drop a job, whatever its state. Its owner gets no result."""
         worker = job.worker
-        if worker is None:
-            self._remove_waiting(job)
-        else:
+        if worker is not None:
             self._end_attempt(worker, job.attempt)
-            self._output.send_cancel(worker, job.attempt)
+            self._cancel_attempt(worker, job.attempt)
+        elif self.backlog.remove(job):
+            self.backlog.abandoned += 1
 
     def cancel_all(self) -> list[PendingJob]:
         """Drop all jobs, and return them."""
         jobs = [job for worker in self.workers.values() for job in worker.attempts.values()]
-        jobs += self._retries
-        jobs += self._backlog
+        jobs += self.backlog
 
         for job in jobs:
             self.cancel(job)
-        self._warn_at = None
         return jobs
+
+    def shed(self, job: PendingJob, error: Exception) -> None:
+        """Fail a job with ``error`` as soon as it is certain that the job has never started."""
+        if job.losses:
+            return
+
+        job.shed_error = error
+        if self.backlog.remove(job):
+            self._abandon(job, error)
 
     # -- workers ----------------------------------------------------------------------------------
 
@@ -189,14 +144,20 @@ class Dispatcher:
         members = {**plain, **queued}
         for pid, worker in self.workers.items():
             if pid not in members:
+                worker.is_member = False
                 worker.slots = 0
 
         for pid, slots in members.items():
             if pid not in self.workers:
                 node = NodeName(pid.node.name)
                 self.workers[pid] = WorkerLink(pid, node, has_queue=pid in queued)
-            if not self.workers[pid].is_closing:
-                self.workers[pid].slots = slots
+
+            worker = self.workers[pid]
+            if not worker.is_member:  # Its node has reconnected.
+                worker.is_member = True
+                worker.backoff_until = -math.inf
+            if not worker.is_closing:
+                worker.slots = slots
 
     def succeeded(
         self, worker: WorkerLink, attempt: int, value: Any, size: int, now: float
@@ -207,7 +168,7 @@ class Dispatcher:
             return
 
         if not worker.has_queue:
-            self._plain_call_seconds += (now - job.sent_at - self._plain_call_seconds) / 8
+            self._plain_call_seconds.add(now - job.sent_at)
         job.owner.job_done(job, Job(job.argument, value, None, worker.node), size)
 
     def failed(self, worker: WorkerLink, attempt: int, error: Exception, now: float) -> None:
@@ -238,9 +199,13 @@ class Dispatcher:
         """Requeue jobs that a worker gave back unstarted. This does not use up their retries."""
         for attempt in reversed(attempts):
             job = self._end_attempt(worker, attempt)
-            if job is not None:
+            if job is None:
+                continue
+            if job.shed_error is not None and not job.losses:
+                self._abandon(job, job.shed_error)
+            else:
                 job.needs_grant = True
-                self._backlog.add(job.lane, job, first=True)
+                self.backlog.add(job, first=True)
 
     def closing(self, worker: WorkerLink, held: set[int]) -> None:
         """Stop using a worker that drains or stops, and requeue all but the jobs that it holds."""
@@ -251,6 +216,7 @@ class Dispatcher:
     def worker_down(self, worker: WorkerLink, reason: Any, now: float) -> None:
         """Handle the end of the session with a worker, and the loss of all its jobs."""
         worker.reserved = 0
+        worker.reported_deadline = math.inf
         worker.has_replied = False
         worker.grants.clear()
         self.back_off(worker, now, is_lost=True)
@@ -269,12 +235,12 @@ class Dispatcher:
         """Send jobs and reservations, and return the time at which to call this again."""
         if now >= self._next_timeout:
             self._time_out_attempts(now)
-        if self._retries:
-            self._release_retries(now)
+        if now >= self.backlog.next_release:
+            self.backlog.release_retries(now)
 
-        deadline = math.inf
+        self._routing.recheck_at = deadline = math.inf
         available = []
-        self.capacity = 0
+        slots = capacity = 0
         for worker in list(self.workers.values()):
             if worker.grants:
                 self._answer_grants(worker, now)
@@ -283,24 +249,35 @@ class Dispatcher:
                 deadline = min(deadline, worker.backoff_until)
             elif worker.slots:
                 available.append(worker)
-                self.capacity += max(worker.slots, worker.capacity)
-            elif not worker.attempts:
+                slots += worker.slots
+                capacity += max(worker.slots, worker.capacity)
+            elif not worker.attempts and not worker.is_member:
                 del self.workers[worker.pid]
                 self._output.forget_worker(worker)
+        self.backlog.worker_slots = slots
+        self.capacity = capacity
 
         if self.waiting:
             self._send_without_grants(available, now)
         if self.waiting:
-            self._reserve(available)
+            self._reserve(available, now)
 
-        if self._retries:
-            deadline = min(deadline, next(iter(self._retries.values())))
-        return min(deadline, self._next_timeout, self._check_for_workers(now))
+        if available:
+            self._next_worker_check = None
+        else:
+            deadline = min(deadline, self._check_for_workers(now))
+        if self._is_for_calls:
+            deadline = min(deadline, self._report_periodically(available, now))
+        return min(
+            deadline, self._next_timeout, self.backlog.next_release, self._routing.recheck_at
+        )
 
     def _answer_grants(self, worker: WorkerLink, now: float) -> None:
         for grant in worker.grants:
             jobs = self._take_for_grant(worker, grant, now) if worker.slots else []
-            worker.reserved = self._demand(worker)
+            worker.reserved = self._demand(worker, now)
+            if worker.reserved:
+                self._report_deadline(worker, now)
             self._output.send_jobs(worker, grant.number, jobs)
         worker.grants.clear()
 
@@ -309,10 +286,15 @@ class Dispatcher:
     ) -> list[PendingJob]:
         jobs: list[PendingJob] = []
         total_bytes = 0
+        cutoff = now + grant.min_time_left
+        accepts = self._routing.filter_for(worker, now)
 
-        while len(jobs) < grant.max_jobs and (job := self._next_job(worker)) is not None:
+        while len(jobs) < grant.max_jobs:
+            job = self.backlog.next_for(worker, cutoff, accepts)
+            if job is None:
+                break
             if len(job.payload) > grant.max_bytes:
-                self._remove_waiting(job)
+                self.backlog.remove(job)
                 self._count_loss(job, worker, process_down(worker, _SYSTEM_LIMIT), now)
                 continue
 
@@ -332,22 +314,26 @@ class Dispatcher:
 
     def _send_without_grants(self, available: list[WorkerLink], now: float) -> None:
         """Send jobs to the least busy workers, as long as those seem to have free slots."""
-        candidates = [worker for worker in available if self._seems_free(worker)]
+        # A silent worker gets a job only by granting a turn. One that cannot grant turns gets jobs
+        # if all workers are silent.
+        responsive = [worker for worker in available if not self._routing.is_silent(worker)]
+        usable = responsive or [worker for worker in available if not worker.has_queue]
+        candidates = [worker for worker in usable if self._seems_free(worker)]
         if len(candidates) > 1:
             random.shuffle(candidates)  # Otherwise all submitters would prefer the same worker.
 
         while candidates and self.waiting:
             worker = min(candidates, key=_load)
-            job = self._next_job(worker)
+            job = self.backlog.next_for(worker, now, self._routing.filter_for(worker, now))
             if job is None or (worker.has_queue and not _may_offer(job)):
                 candidates.remove(worker)
                 continue
 
-            # A worker that drains before it has seen the session could not say that the job has not
-            # started. So a job that must not be repeated waits until the worker has replied.
-            if worker.has_queue and not worker.has_replied and not job.policy.retries_after_loss:
+            # The first reply says whether the worker fits. And a worker that drains before it has
+            # seen the session could not say that the call has not started.
+            if worker.has_queue and self._is_for_calls and not worker.has_replied:
                 candidates.remove(worker)
-                self._reserve([worker])
+                self._reserve([worker], now)
                 continue
 
             self._begin_attempt(job, worker, now)
@@ -360,40 +346,57 @@ class Dispatcher:
             return not worker.reserved and len(worker.attempts) < worker.slots
         if self._is_nested:
             return True  # The worker's current jobs may all be waiting for the next one.
-        if self._plain_call_seconds < SHORT_JOB_SECONDS:
+        if self._plain_call_seconds.value < SHORT_JOB_SECONDS:
             return len(worker.attempts) < 2 * worker.slots
         return len(worker.attempts) < worker.slots
 
-    def _reserve(self, available: list[WorkerLink]) -> None:
+    def _reserve(self, available: list[WorkerLink], now: float) -> None:
         # Workers are not told when fewer jobs are ready: declining the next grant is cheaper.
         for worker in available:
-            if worker.has_queue and (demand := self._demand(worker)) > worker.reserved:
+            if not worker.has_queue or not (demand := self._demand(worker, now)):
+                continue
+
+            self._report_deadline(worker, now)
+            if demand > worker.reserved:
                 worker.reserved = demand
                 self._output.send_reserve(worker)
 
-    def _demand(self, worker: WorkerLink) -> int:
-        if not worker.slots:
+    def _demand(self, worker: WorkerLink, now: float) -> int:
+        if not worker.slots or not self.waiting:
             return 0
 
         limit = max(worker.slots, worker.capacity)
-        ready = len(self._backlog)
-        if self._retries and ready < limit:
-            ready += sum(job.last_worker is not worker for job in self._retries)
-        return min(ready, limit)
+        return self.backlog.count_for(worker, limit, self._routing.filter_for(worker, now))
 
-    def _next_job(self, worker: WorkerLink) -> PendingJob | None:
-        for job in self._retries:
-            if job.last_worker is not worker:
-                return job
-        return self._backlog.peek()
+    def _report_deadline(self, worker: WorkerLink, now: float) -> None:
+        """Keep a worker informed of how urgent the waiting calls are, with few messages."""
+        deadline = self.backlog.latest_deadline
+        tolerance = 0 if deadline == math.inf else max(deadline - now, 0) * DEADLINE_TOLERANCE
+        if not deadline - tolerance <= worker.reported_deadline <= deadline + tolerance:
+            self._send_report(worker, self.backlog.report(now))
 
-    def _remove_waiting(self, job: PendingJob) -> None:
-        if not self._backlog.discard(job.lane, job):
-            self._retries.pop(job, None)
+    def _report_periodically(self, available: list[WorkerLink], now: float) -> float:
+        """Let workers show the length of the backlog. Return the time of the next report."""
+        if now >= self._next_report:
+            self._next_report = math.inf
+            report = self.backlog.report(now)
+            if report.length or self._reported != (0, report.abandoned):
+                for worker in available:
+                    if worker.has_queue:
+                        self._send_report(worker, report)
+                self._reported = (report.length, report.abandoned)
+
+        if self._next_report == math.inf and self.waiting:
+            self._next_report = now + REPORT_INTERVAL
+        return self._next_report
+
+    def _send_report(self, worker: WorkerLink, report: BacklogReport) -> None:
+        worker.reported_deadline = report.deadline
+        self._reported = None
+        self._output.send_backlog(worker, report)
 
     def _begin_attempt(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
-        self._remove_waiting(job)
-        self._backlog.rotate(job.lane)
+        self.backlog.take(job, now)
 
         job.worker = worker
         job.attempt = next(self._attempt_numbers)
@@ -412,6 +415,10 @@ class Dispatcher:
             self.submitted -= 1
         return job
 
+    def _cancel_attempt(self, worker: WorkerLink, attempt: int) -> None:
+        self._output.send_cancel(worker, attempt)
+        self._routing.suspect(worker)
+
     def _count_loss(
         self, job: PendingJob, worker: WorkerLink, error: Exception, now: float
     ) -> None:
@@ -424,20 +431,19 @@ class Dispatcher:
 
     def _retry(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
         job.last_worker = worker
-        if len(self.workers) > 1:
-            self._retries[job] = now + OTHER_WORKER_TIMEOUT
+        if worker.backoff_until > now:
+            self.backlog.add_retry(job, worker.backoff_until)
+        elif len(self.workers) > 1:
+            self.backlog.add_retry(job, now + OTHER_WORKER_TIMEOUT)
         else:
-            self._backlog.add(job.lane, job, first=True)
+            self.backlog.add(job, first=True)
 
     def _give_up(self, job: PendingJob, worker: WorkerLink, error: Exception) -> None:
         job.owner.job_done(job, Job(job.argument, error=error, node=worker.node), 0)
 
-    def _release_retries(self, now: float) -> None:
-        """Move retried jobs to the main queue once their wait for a different worker expires."""
-        due = list(itertools.takewhile(lambda job: self._retries[job] <= now, self._retries))
-        for job in reversed(due):
-            del self._retries[job]
-            self._backlog.add(job.lane, job, first=True)
+    def _abandon(self, job: PendingJob, error: Exception) -> None:
+        self.backlog.abandoned += 1
+        job.owner.job_done(job, Job(job.argument, error=error), 0)
 
     def _time_out_attempts(self, now: float) -> None:
         self._next_timeout = math.inf
@@ -449,27 +455,37 @@ class Dispatcher:
                     self._next_timeout = min(self._next_timeout, job.sent_at + timeout)
                     continue
 
-                self._output.send_cancel(worker, attempt)
+                self._cancel_attempt(worker, attempt)
                 error = JobTimeoutError(f"{worker.node} did not finish the job in {timeout:g} s")
                 self.failed(worker, attempt, error, now)
 
     def _check_for_workers(self, now: float) -> float:
-        """Warn once if jobs have waited too long without any worker. Return the next check time."""
-        if self.workers:
-            self._warn_at = None
+        """Report jobs that have waited too long without any worker. Return the next check time."""
+        if any(worker.backoff_until > now or worker.attempts for worker in self.workers.values()):
+            self._next_worker_check = None
             return math.inf
+        if self._next_worker_check is None:
+            self._next_worker_check = now + NO_WORKER_WARNING_DELAY
         if not self.waiting:
-            # Restart the delay for the next job, unless the warning was already given.
-            if self._warn_at != math.inf:
-                self._warn_at = None
             return math.inf
+        if now < self._next_worker_check:
+            return self._next_worker_check
 
-        if self._warn_at is None:
-            self._warn_at = now + NO_WORKER_WARNING_DELAY
-        elif self._warn_at <= now:
-            self._warn_at = math.inf
-            self._output.report_no_worker()
-        return self._warn_at
+        due = [job for job in self.backlog if job.queued_at + NO_WORKER_WARNING_DELAY <= now]
+        if due:
+            error = self._output.report_no_worker()
+            if error is None:
+                self._next_worker_check = math.inf
+                return math.inf
+
+            for job in due:
+                self.backlog.remove(job)
+                # A job that has lost a worker may have run, and its error must say so.
+                self._abandon(job, job.last_loss or copy_exception(error))
+
+        next_due = self.backlog.report(now).waiting_since + NO_WORKER_WARNING_DELAY
+        self._next_worker_check = max(next_due, now + NO_WORKER_CHECK_INTERVAL)
+        return self._next_worker_check
 
 
 def process_down(worker: WorkerLink, reason: Any) -> ProcessDown:

@@ -7,6 +7,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import outcome
@@ -57,6 +58,7 @@ class Endpoint:
         self._end: BaseException | None = None  # Why nothing more can be received.
         self._monitors: set[Reference] = set()
         self._unsent: dict[Connection, deque[control.Message]] = {}
+        self._senders: set[trio.CancelScope] = set()  # Of the tasks that send these messages.
 
         self._is_woken = False
         self._sleeper = trio.lowlevel.ParkingLot()
@@ -98,10 +100,16 @@ class Endpoint:
             self._timer.deadline = deadline
 
     def close(self, reason: Any) -> None:
-        """End the process. Messages that are still unsent are dropped."""
+        """End the process. Its unsent messages join their connections' queues, before its exit."""
         for ref in list(self._monitors):
             self.demonitor(ref)
-        for messages in self._unsent.values():
+        for sender in self._senders:
+            sender.cancel("the process has ended")
+
+        for connection, messages in self._unsent.items():
+            while messages and connection.reason is None:
+                with _logging_encode_error(connection):
+                    self._signals.enqueue(connection.peer.name, messages.popleft())
             messages.clear()
         self._processes.close(self.inbox, reason)
 
@@ -195,18 +203,28 @@ class Endpoint:
 
     async def _send_later(self, connection: Connection) -> None:
         messages = self._unsent[connection]
+        scope = trio.CancelScope()
+        self._senders.add(scope)
         try:
             # Sessions end with their connection, so a new connection must not carry these messages.
-            while messages and connection.reason is None:
-                try:
-                    await self._signals.send(connection.peer.name, messages[0])
-                except EncodeError as error:  # A caller's own tag can make its reply too large.
-                    logger.debug("[%s] cannot send a reply: %s", connection.peer.name, error)
-                if messages:
-                    messages.popleft()
+            with scope:
+                while messages and connection.reason is None:
+                    with _logging_encode_error(connection):
+                        await self._signals.send(connection.peer.name, messages[0])
+                    if messages:
+                        messages.popleft()
         finally:
+            self._senders.remove(scope)
             del self._unsent[connection]
             self.wake()
+
+
+@contextmanager
+def _logging_encode_error(connection: Connection) -> Iterator[None]:
+    try:
+        yield
+    except EncodeError as error:  # A caller's own tag can make its reply too large.
+        logger.debug("[%s] cannot send a reply: %s", connection.peer.name, error)
 
 
 def node_of(pid: Pid) -> NodeName | None:

@@ -1,4 +1,4 @@
-"""`Job`, which holds the outcome of a finished job, and `JobTimeoutError`."""
+"""`Job`, which holds the outcome of a finished job, and the errors for timeouts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,18 @@ else:
 
 
 class JobTimeoutError(trio.TooSlowError, TimeoutError):
-    """An attempt at a job, or a call of a remote function, took longer than its ``timeout``."""
+    """An attempt at a job, or a call of a remote function, took longer than its ``timeout``.
+
+    The function may have run, and a plain function may still be running.
+    """
+
+
+class Overloaded(JobTimeoutError):
+    """No worker has taken a call or a stream within its ``start_timeout``.
+
+    The function has not run, and will not. So it is safe to repeat the call, or to answer a web
+    request with the status 503.
+    """
 
 
 class Job(Generic[Result]):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from enum import IntEnum
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from barnacle_trio.etf import Atom, Limits, Pid
 from barnacle_trio.etf._encode import VERSION as ETF_VERSION
@@ -20,8 +21,10 @@ OPEN = Atom("open")
 RESERVE = Atom("reserve")
 RUN = Atom("run")
 CANCEL = Atom("cancel")
+BACKLOG = Atom("backlog")
 
 # Events of a worker.
+OPENED = Atom("opened")
 GRANT = Atom("grant")
 RESULTS = Atom("results")
 RETURNED = Atom("returned")
@@ -37,10 +40,13 @@ TOO_LARGE = Atom("too_large")
 # Keys of the options of `open`, and of the metadata of a job or a result.
 LEVEL = Atom("level")
 MAX_BYTES = Atom("max_bytes")
+TIME_LEFT = Atom("time_left")
+DECLARATION = Atom("declaration")
 ALONE = Atom("alone")
 FAILURE = Atom("failure")
 
 BUSY = Atom("busy")
+INFINITY = Atom("infinity")
 
 # The maximum size of a message that combines several jobs or results. Every node accepts this size.
 SHARED_MESSAGE_BYTES = 32 * 1024
@@ -52,6 +58,8 @@ ENTRY_BYTES = 48
 Payload: TypeAlias = bytes | EncodedParts
 # If the parts of a payload are smaller than this on average, joining them is cheaper.
 MIN_PART_BYTES = 4096
+# Larger counts and durations from a peer are reduced to this, which still fits into a float.
+MAX_NUMBER = 2**53
 
 
 class Level(IntEnum):
@@ -63,6 +71,47 @@ class Level(IntEnum):
     TOP = 0
     NESTED = 1  # Another job waits for it.
     LOCKED = 2  # A job that holds a lock waits for it, directly or through other jobs.
+
+
+class BacklogReport(NamedTuple):
+    """What a submitter tells its workers about its waiting jobs. Times are on the local clock."""
+
+    length: int
+    waiting_since: float  # When the oldest job was queued.
+    deadline: float  # After this time, no job's result is of any use.
+    abandoned: int  # How many jobs were ever given up before a worker took them.
+
+    def to_command(self, now: float) -> tuple[Any, ...]:
+        """Return the command ``backlog``. It has durations, because nodes share no clock."""
+        time_left = INFINITY if self.deadline == math.inf else milliseconds(self.deadline - now)
+        age = milliseconds(now - self.waiting_since)
+        return BACKLOG, self.length, age, time_left, self.abandoned
+
+    @staticmethod
+    def from_command(command: tuple[Any, ...], now: float) -> BacklogReport | None:
+        """Read the command ``backlog``. Return None if it is malformed."""
+        match command:
+            case (_, int(length), int(age), time_left, int(abandoned)):
+                deadline = now + seconds(time_left) if type(time_left) is int else math.inf
+                return BacklogReport(
+                    bounded(length), now - seconds(age), deadline, bounded(abandoned)
+                )
+        return None
+
+
+def bounded(number: int) -> int:
+    """Limit a peer's count to the range from 0 to `MAX_NUMBER`."""
+    return max(0, min(number, MAX_NUMBER))
+
+
+def milliseconds(duration: float) -> int:
+    """Convert seconds to a duration in a message."""
+    return round(max(0.0, min(duration * 1000, MAX_NUMBER)))
+
+
+def seconds(duration: int) -> float:
+    """Convert a duration in a message to seconds."""
+    return bounded(duration) / 1000
 
 
 def plain_group(name: str) -> Atom:

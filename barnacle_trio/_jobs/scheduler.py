@@ -14,6 +14,8 @@ A job that has arrived is a `JobRequest`. Reservations and job requests wait for
 same queue. For fairness, that queue is divided into sub-queues, called *lanes*, which are served
 round-robin. There is one lane for each pair of submitting node and nesting level. The nesting level
 (`Level`) says whether another job is waiting for the job's result.
+
+A reservation whose jobs would time out before they finish is passed over while others wait.
 """
 
 from __future__ import annotations
@@ -23,9 +25,11 @@ import math
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
-from .fair_queue import FairQueue
+from .averages import MovingAverage
+from .backpressure import Backpressure
+from .fair_queue import DeadlineQueue, FairQueue
 from .protocol import Level
 
 # Short jobs are granted in groups that take about this many seconds to run.
@@ -66,6 +70,7 @@ class Reservation:
     owner: Any
     demand: int = 0  # The number of the submitter's ready jobs that no grant covers yet.
     grants: dict[int, Grant] = field(default_factory=dict)  # Unanswered, by `Grant.number`.
+    deadline: float = math.inf  # When the last of these jobs will have timed out.
     overdue: int = 0  # How many of these grants have timed out.
 
 
@@ -94,6 +99,7 @@ class JobRequest:
     alone: bool = False  # Whether it must not be part of a batch.
     turn: Turn | None = None
     is_cancelled: bool = False
+    deadline: ClassVar[float] = math.inf  # It has come this far, so it is never passed over.
 
 
 @dataclass(eq=False, slots=True)
@@ -107,7 +113,9 @@ class Turn:
     lanes: set[Lane] = field(default_factory=set)
     grants: set[Grant] = field(default_factory=set)  # The grants that it still waits for.
     requests: list[JobRequest] = field(default_factory=list)
+    granted_at: float | None = None
     started_at: float = 0.0
+    is_cut_short: bool = False  # Whether one of its jobs was cancelled.
     is_suspended: bool = False
     withholds_slot: bool = False  # Whether only `Level.LOCKED` jobs may use its freed slot.
 
@@ -138,7 +146,7 @@ class Scheduler:
     """Assigns the slots of one worker to the jobs and reservations in its queue.
 
     Call `schedule` after calling any other method, and again at the deadline that it returns.
-    ``max_suspended`` replaces `SOFT_SUSPENDED_LIMIT`.
+    ``max_suspended`` replaces `SOFT_SUSPENDED_LIMIT`. ``backpressure`` can pause top-level jobs.
     """
 
     def __init__(
@@ -149,12 +157,14 @@ class Scheduler:
         batch: int,
         local: str,
         max_suspended: int | None = None,
+        backpressure: Backpressure | None = None,
     ) -> None:
         self._output = output
         self._slots = slots
         self._batch = batch
         self._local = local
         self._max_suspended = max_suspended or SOFT_SUSPENDED_LIMIT
+        self._backpressure = backpressure
         self._is_draining = False
 
         self._used_slots = 0
@@ -163,8 +173,10 @@ class Scheduler:
         self._turn_size = batch
         self._last_progress = -math.inf  # When a turn last started or ended.
         self._grant_numbers = itertools.count(1)
+        self._run_time = MovingAverage()  # Of one call of the job function.
+        self._round_trip = MovingAverage()  # From a grant to its answer.
 
-        self._queue: FairQueue[Lane, Reservation | JobRequest] = FairQueue()
+        self._queue: DeadlineQueue[Lane, Reservation | JobRequest] = DeadlineQueue()
         self.queued_requests = 0
         self._queued_bytes = 0
         self._offers: list[JobRequest] = []  # Refused unless the next `schedule` starts them.
@@ -188,6 +200,11 @@ class Scheduler:
         """The number of turns whose grants are neither answered nor overdue."""
         return len(self._grant_deadlines)
 
+    @property
+    def min_time_left(self) -> float:
+        """The seconds that a job must have left to be worth a slot that another job could use."""
+        return 2 * self._run_time.value + self._round_trip.value
+
     def accepts(self, lane: Lane) -> bool:
         """Return whether jobs from a lane may still start."""
         # A draining node accepts local jobs, because the work it is finishing may submit them.
@@ -204,6 +221,11 @@ class Scheduler:
             self._queue.add(reservation.lane, reservation)
         else:
             self._queue.discard(reservation.lane, reservation)
+
+    def set_deadline(self, reservation: Reservation, deadline: float) -> None:
+        """Record when the last of a submitter's ready jobs will have timed out."""
+        reservation.deadline = deadline
+        self.reserve(reservation, reservation.demand)
 
     def answer(self, reservation: Reservation, number: int, requests: list[JobRequest]) -> None:
         """Accept the jobs that a submitter sent for a grant. There may be none."""
@@ -276,6 +298,8 @@ class Scheduler:
         """Prevent a job from starting. This method does not stop a job that is already running."""
         request.is_cancelled = True
         self._dequeue(request)
+        if request.turn is not None:
+            request.turn.is_cut_short = True
 
     def drain(self) -> None:
         """Refuse queued and future jobs from other nodes. Local jobs still run."""
@@ -335,9 +359,14 @@ class Scheduler:
         for lane in turn.lanes:
             self._queue.rotate(lane)
 
-        if self._batch == 1 and completed:
-            seconds_per_job = max((now - turn.started_at) / completed, 1e-9)
-            jobs_per_target_turn = int(TARGET_TURN_SECONDS / seconds_per_job)
+        if not completed:
+            return
+
+        run_time = max((now - turn.started_at) / completed, 1e-9)
+        if not turn.is_cut_short or run_time > self._run_time.value:
+            self._run_time.add(run_time)
+        if self._batch == 1:
+            jobs_per_target_turn = int(TARGET_TURN_SECONDS / run_time)
             self._turn_size = max(1, min(jobs_per_target_turn, 2 * self._turn_size, MAX_TURN_JOBS))
 
     # -- decisions --------------------------------------------------------------------------------
@@ -350,8 +379,11 @@ class Scheduler:
         while self._resuming and (turn := self._resuming.peek(self._has_slot_for)) is not None:
             self._resume_now(turn)
 
-        while self._queue and (item := self._queue.peek(self._is_eligible)) is not None:
-            self._open_turn(item.lane.level, now)
+        while self._queue and self._used_slots < self._slots:
+            item = self._choose(now)
+            if item is None:
+                break
+            self._open_turn(item, now)
             self._start_ready(now)
 
         if self._offers:
@@ -363,7 +395,22 @@ class Scheduler:
             _earliest(self._turn_deadlines),
             _earliest(self._call_deadlines),
             _earliest(self._stalled_nodes),
+            self._paused_until(now) or math.inf,
         )
+
+    def _choose(self, now: float, level: Level | None = None) -> Reservation | JobRequest | None:
+        """Return what gets the next free slot, or joins a turn at ``level``."""
+        is_paused = level is None and self._paused_until(now) is not None
+
+        def is_eligible(lane: Lane) -> bool:
+            if is_paused and lane.level is Level.TOP:
+                return False
+            return level in (None, lane.level) and self._is_eligible(lane)
+
+        return self._queue.choose(now + self.min_time_left, is_eligible)
+
+    def _paused_until(self, now: float) -> float | None:
+        return None if self._backpressure is None else self._backpressure.paused_until(now)
 
     def _expire(self, now: float) -> None:
         for turn in _pop_due(self._grant_deadlines, now):
@@ -390,15 +437,15 @@ class Scheduler:
         self._stalled_nodes[reservation.lane.node] = now + STALL_BACKOFF
         self._stalled_nodes.move_to_end(reservation.lane.node)
 
-    def _open_turn(self, level: Level, now: float) -> None:
+    def _open_turn(self, first: Reservation | JobRequest, now: float) -> None:
         """Occupy a slot with a new turn, and assign queued jobs or grants to that turn."""
-        turn = Turn(level)
-
-        def may_join(lane: Lane) -> bool:
-            return lane.level is level and self._is_eligible(lane)
+        turn = Turn(first.lane.level)
+        if self._backpressure is not None and turn.level is Level.TOP:
+            self._backpressure.record_progress(now)
 
         vacancies = self._batch
-        while vacancies > 0 and (item := self._queue.peek(may_join)) is not None:
+        item: Reservation | JobRequest | None = first
+        while item is not None:
             if isinstance(item, Reservation):
                 vacancies -= self._grant(item, turn, vacancies)
             else:
@@ -409,9 +456,11 @@ class Scheduler:
 
             turn.lanes.add(item.lane)
             self._queue.rotate(item.lane)
+            item = self._choose(now, turn.level) if vacancies > 0 else None
 
         self._used_slots += 1
         if turn.grants:
+            turn.granted_at = now
             self._grant_deadlines[turn] = now + GRANT_TIMEOUT
         else:
             self._ready.append(turn)
@@ -445,6 +494,8 @@ class Scheduler:
                 continue
 
             turn.started_at = now
+            if turn.granted_at is not None:
+                self._round_trip.add(now - turn.granted_at)
             self._last_progress = now
             if self._batch == 1 and len(turn.requests) > 1:
                 self._turn_deadlines[turn] = now + MAX_TURN_SECONDS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 from barnacle_trio._execution.failure import DETAILS_LIMITS, Failure
 from barnacle_trio._names import NodeName
@@ -16,7 +16,7 @@ from barnacle_trio.etf._encode import as_binary, encode_bare
 from barnacle_trio.etf._terms import Encoded
 from . import protocol
 from .endpoint import Endpoint, node_of
-from .protocol import LOST, Level
+from .protocol import LOST, BacklogReport, Level
 from .scheduler import Grant, JobRequest, Lane, Reservation, Scheduler
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -28,6 +28,16 @@ HARD_SUSPENDED_LIMIT = 10_000
 _NO_METADATA: dict[Atom, Any] = {}
 
 
+class ServedDeclaration(Protocol):
+    """Describes a worker's function to the submitters that describe their version of it."""
+
+    @property
+    def term(self) -> Any: ...
+
+    def adapter_for(self, caller_term: Any) -> Callable[[Any], Any] | None:
+        """Return a function that adapts the arguments of such a submitter, if they need that."""
+
+
 class Sessions:
     """The sessions of one worker. ``cancel`` stops a job, whether it is queued or running."""
 
@@ -37,7 +47,9 @@ class Sessions:
         scheduler: Scheduler,
         limits: Limits,
         cancel: Callable[[JobRequest], None],
+        declaration: ServedDeclaration | None,
     ) -> None:
+        self.declaration = declaration
         self.endpoint = endpoint
         self.scheduler = scheduler
         self.limits = limits
@@ -48,16 +60,16 @@ class Sessions:
     def __iter__(self) -> Iterator[SubmitterSession]:
         return iter(self._by_pid.values())
 
-    def handle_command(self, sender: Pid, command: tuple[Any, ...]) -> None:
+    def handle_command(self, sender: Pid, command: tuple[Any, ...], now: float) -> None:
         """Handle a submitter's message. Without a session, only ``open`` has an effect."""
         session = self._by_pid.get(sender)
         match command:
             case (protocol.OPEN, dict(options)):
                 if session is not None:
                     self._close(session)
-                self._open(sender, options)
+                self._open(sender, options, now)
             case _ if session is not None:
-                session.handle_command(command)
+                session.handle_command(command, now)
 
     def handle_down(self, down: Down) -> None:
         """Close the session of a submitter that has ended or disconnected."""
@@ -73,7 +85,7 @@ class Sessions:
             session.send_results()
         self.with_results.clear()
 
-    def _open(self, pid: Pid, options: dict[Any, Any]) -> None:
+    def _open(self, pid: Pid, options: dict[Any, Any], now: float) -> None:
         node = node_of(pid)
         if node is None:
             return
@@ -81,7 +93,7 @@ class Sessions:
             self.endpoint.send(pid, node, (protocol.CLOSED, SYSTEM_LIMIT))
             return
 
-        session = SubmitterSession(self, pid, node, options)
+        session = SubmitterSession(self, pid, node, options, now)
         self._by_pid[pid] = session
         if not self.scheduler.accepts(session.reservation.lane):
             session.announce_closing()
@@ -101,7 +113,7 @@ class SubmitterSession:
     """A worker's state for one submitter. It is the `RequestOwner` of the submitter's jobs."""
 
     def __init__(
-        self, sessions: Sessions, pid: Pid, node: NodeName, options: dict[Any, Any]
+        self, sessions: Sessions, pid: Pid, node: NodeName, options: dict[Any, Any], now: float
     ) -> None:
         self._sessions = sessions
         self._scheduler = sessions.scheduler
@@ -114,13 +126,28 @@ class SubmitterSession:
         level = options.get(protocol.LEVEL)
         lane = Lane(node, Level(level) if level in tuple(Level) else Level.TOP)
         self.reservation = Reservation(lane, self)
+        time_left = options.get(protocol.TIME_LEFT)
+        if type(time_left) is int:
+            self.reservation.deadline = now + protocol.seconds(time_left)
 
         max_bytes = options.get(protocol.MAX_BYTES)
         self._max_result_bytes = max_bytes if type(max_bytes) is int else self._limits.max_bytes
         self._results: list[tuple[Any, ...]] = []  # Not sent yet.
         self._result_bytes = 0
+        self.backlog: BacklogReport | None = None  # Only Python callers of functions send one.
 
-    def handle_command(self, command: tuple[Any, ...]) -> None:
+        # Only a submitter with this option understands ``opened``, and the long form of ``grant``.
+        self._has_declared = protocol.DECLARATION in options
+        self._adapt: Callable[[Any], Any] | None = None
+        if self._has_declared:
+            self._exchange_declarations(sessions.declaration, options[protocol.DECLARATION])
+
+    def _exchange_declarations(self, own: ServedDeclaration | None, caller_term: Any) -> None:
+        if own is not None:
+            self._adapt = own.adapter_for(caller_term)
+        self.send((protocol.OPENED, None if own is None else own.term, self._scheduler.capacity))
+
+    def handle_command(self, command: tuple[Any, ...], now: float) -> None:
         match command:
             case (protocol.RUN, int() | None as grant, list(entries), int(demand)):
                 self._handle_run(grant, entries)
@@ -129,6 +156,9 @@ class SubmitterSession:
                 self._scheduler.reserve(self.reservation, demand)
             case (protocol.CANCEL, int(key)) if key in self.requests:
                 self._sessions.cancel(self.requests.pop(key))
+            case (protocol.BACKLOG, *_) if report := BacklogReport.from_command(command, now):
+                self.backlog = report
+                self._scheduler.set_deadline(self.reservation, report.deadline)
 
     def _handle_run(self, grant: int | None, entries: list[Any]) -> None:
         requests = [request for entry in entries if (request := self._accept(entry)) is not None]
@@ -157,6 +187,9 @@ class SubmitterSession:
             self._add_result(key, LOST, encode(SYSTEM_LIMIT))
             return None
 
+        if self._adapt is not None:
+            argument = self._adapt(argument)
+
         alone = type(metadata) is dict and metadata.get(protocol.ALONE) is True
         request = JobRequest(self.reservation.lane, self, key, argument, len(payload), alone)
         self.requests[key] = request
@@ -177,7 +210,11 @@ class SubmitterSession:
 
     def send_grant(self, grant: Grant, target_bytes: int) -> None:
         max_bytes = self._limits.max_bytes
-        self.send((protocol.GRANT, grant.number, grant.max_jobs, target_bytes, max_bytes))
+        event = (protocol.GRANT, grant.number, grant.max_jobs, target_bytes, max_bytes)
+        if self._has_declared:
+            self.send((*event, protocol.milliseconds(self._scheduler.min_time_left)))
+        else:
+            self.send(event)
 
     def announce_closing(self) -> None:
         """Tell the submitter that jobs on their way here will not start, so that it resends them.

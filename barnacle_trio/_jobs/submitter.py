@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from barnacle_trio._errors import (
-    BarnacleError,
-    ConnectError,
-    ProcessDown,
-    ProcessExit,
-    RemoteError,
-    copy_exception,
-)
+from barnacle_trio._errors import BarnacleError, ConnectError, ProcessDown, ProcessExit, RemoteError
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._formatting import safe_repr, shorten
+from barnacle_trio._names import NodeName
 from barnacle_trio._util.validation import check_count, check_seconds
 from barnacle_trio.distribution._processes.groups import Scope
 from barnacle_trio.distribution._processes.inbox import NORMAL, Down, NodeLeft
@@ -27,18 +23,13 @@ from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference, decode
 from barnacle_trio.etf._encode import as_binary, encode_bare
 from . import protocol
-from .dispatcher import (
-    Dispatcher,
-    JobOwner,
-    PendingJob,
-    ReceivedGrant,
-    RetryPolicy,
-    WorkerLink,
-    process_down,
-)
+from .backlog import JobOwner, PendingJob, RetryPolicy
+from .backpressure import current_backpressure
+from .dispatcher import Dispatcher, process_down
 from .endpoint import Endpoint
 from .job import Job
-from .protocol import Level
+from .protocol import BacklogReport, Level
+from .routing import Fit, Prober, ReceivedGrant, WorkerLink
 from .slots import slot_released
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -68,6 +59,27 @@ class PlainWorkers(Protocol):
         """Offer a job to a member. Return what a worker would reply to a gen_server call."""
 
 
+class SubmittedDeclaration(Protocol):
+    """The caller's version of a remote function, which is sent to each worker."""
+
+    @property
+    def term(self) -> Any: ...
+
+    @property
+    def related_name(self) -> str:
+        """The workers for this job name are asked for their declarations too, but get no jobs."""
+
+    def compare(self, worker: Pid, worker_term: Any) -> Callable[[Any], Fit] | None:
+        """Take a worker's declaration, and return the `WorkerLink.fit` of that worker."""
+
+
+class StartLimit(NamedTuple):
+    """When a job is given up if no worker has taken it, and with which error."""
+
+    deadline: float
+    create_error: Callable[[], Exception]
+
+
 class _SingleJob:
     """Receives the result of one job on behalf of a `Node.run_job` call."""
 
@@ -88,7 +100,7 @@ class Submitter:
 
     If ``node`` is given, only the workers on that node get jobs. ``on_no_worker`` replaces the
     warning that jobs have waited for some seconds without any worker. If it returns an exception,
-    the waiting jobs fail with it.
+    those jobs fail with it. With a ``declaration``, the jobs are calls of a remote function.
     """
 
     def __init__(
@@ -99,14 +111,16 @@ class Submitter:
         processes: Processes,
         scope: Scope,
         call: Callable[[Pid, Any], Awaitable[Any]],
+        prober: Prober,
         nursery: trio.Nursery,
         node: str | None = None,
         on_no_worker: Callable[[], Exception | None] | None = None,
         plain_workers: PlainWorkers | None = None,
+        declaration: SubmittedDeclaration | None = None,
     ) -> None:
+        self._declaration = declaration
         self._node = node
         self._on_no_worker = on_no_worker or self._log_no_worker
-        self._no_worker_error: Exception | None = None
         self._lifetime = trio.CancelScope()
         self._name = name
         self._level = level
@@ -122,9 +136,12 @@ class Submitter:
         self._nursery = nursery
         self._limits = protocol.payload_limits(processes.signals.limits)
 
-        self._dispatcher = Dispatcher(self, is_nested=level is not Level.TOP)
+        self._dispatcher = Dispatcher(
+            self, prober, is_nested=level is not Level.TOP, is_for_calls=declaration is not None
+        )
         self._endpoint = Endpoint(processes, nursery, None)
         self._sessions: dict[WorkerLink, Reference] = {}  # The monitor on each worker in use.
+        self._related_workers: set[Pid] = set()
         self._plain_calls: dict[int, trio.CancelScope] = {}  # By attempt.
         self._is_closed = False
 
@@ -139,21 +156,47 @@ class Submitter:
         """The number of jobs that the workers can accept at once, summed over all their slots."""
         return self._dispatcher.capacity
 
-    async def run(self, argument: Any, policy: RetryPolicy) -> Job:
-        """Run one job."""
+    @property
+    def waiting(self) -> int:
+        """The number of jobs that are waiting to be sent to a worker."""
+        return self._dispatcher.waiting
+
+    def backlog_report(self) -> BacklogReport:
+        """Describe the waiting jobs."""
+        return self._dispatcher.backlog.report(trio.current_time())
+
+    async def run(
+        self,
+        argument: Any,
+        policy: RetryPolicy,
+        *,
+        shape: Hashable = None,
+        deadline: float = math.inf,
+        start_limit: StartLimit | None = None,
+    ) -> Job:
+        """Run one job. See `PendingJob` for ``shape`` and ``deadline``."""
         await trio.lowlevel.checkpoint_if_cancelled()
         caller = _SingleJob()
         job = self.create_job(caller, None, argument, policy)
+        job.shape = shape
+        job.deadline = deadline
 
         if self._level is Level.TOP:
-            return await self._wait_for(job, caller)
+            return await self._wait_for(job, caller, start_limit)
         async with slot_released():
-            return await self._wait_for(job, caller)
+            return await self._wait_for(job, caller, start_limit)
 
-    async def _wait_for(self, job: PendingJob, caller: _SingleJob) -> Job:
+    async def _wait_for(
+        self, job: PendingJob, caller: _SingleJob, start_limit: StartLimit | None
+    ) -> Job:
         try:
-            self._dispatcher.add(job)
+            self._dispatcher.add(job, trio.current_time())
             self.step()
+            if start_limit is not None:
+                with trio.move_on_at(start_limit.deadline):
+                    await caller.done.wait()
+                    return caller.result
+                self.shed(job, start_limit.create_error())
             await caller.done.wait()
         except BaseException:
             self.cancel(job)
@@ -167,11 +210,19 @@ class Submitter:
         if self._is_closed:
             raise trio.ClosedResourceError("this node was closed")
         payload = protocol.encode_payload(argument, self._limits)
-        return PendingJob(owner, lane, argument, payload, policy)
+        job = PendingJob(owner, lane, argument, payload, policy)
+        if self._level is not Level.TOP:
+            job.parent = current_backpressure.get()
+        return job
 
     def add(self, job: PendingJob) -> None:
         """Queue a job. The next call of `step` tries to send it."""
-        self._dispatcher.add(job)
+        self._dispatcher.add(job, trio.current_time())
+        self._endpoint.wake()
+
+    def shed(self, job: PendingJob, error: Exception) -> None:
+        """Fail a job with ``error`` as soon as it is certain that the job has never started."""
+        self._dispatcher.shed(job, error)
         self._endpoint.wake()
 
     def cancel(self, job: PendingJob) -> None:
@@ -191,6 +242,8 @@ class Submitter:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._watch_group, self._plain_group)
                     nursery.start_soon(self._watch_group, self._queue_group)
+                    if self._declaration is not None:
+                        nursery.start_soon(self._watch_related, self._declaration.related_name)
                     await self._handle_messages()
                     nursery.cancel_scope.cancel()
         finally:  # The node was closed, or it crashed.
@@ -229,6 +282,15 @@ class Submitter:
         except trio.ClosedResourceError:
             pass
 
+    async def _watch_related(self, name: str) -> None:
+        group = protocol.queue_group(name)
+        with suppress(trio.ClosedResourceError):
+            async for _change in self._scope.changes(group):
+                members = set(self._count_members(group))
+                for pid in members - self._related_workers:
+                    self._open(pid, NodeName(pid.node.name))
+                self._related_workers = members
+
     def _count_members(self, group: Any) -> Counter[Pid]:
         members = self._scope.members(group)
         if self._node is None:
@@ -243,12 +305,6 @@ class Submitter:
             self._handle_message(message, now)
 
         self._endpoint.set_deadline(self._dispatcher.dispatch(now))
-        if self._no_worker_error is not None:
-            for job in self._dispatcher.cancel_all():
-                # A job that has lost a worker may have run, and its error must say so.
-                error = job.last_loss or copy_exception(self._no_worker_error)
-                job.owner.job_done(job, Job(job.argument, error=error), 0)
-            self._no_worker_error = None
         self._update_counters()
 
     def _update_counters(self) -> None:
@@ -278,20 +334,30 @@ class Submitter:
             return
         sender, event = opened
         worker = self._dispatcher.workers.get(sender)
-        if worker is None or worker not in self._sessions:
-            return
+        if worker is not None and worker in self._sessions:
+            self._handle_event(worker, event, now)
+        elif sender in self._related_workers:
+            match event:
+                case (protocol.OPENED, term, _capacity) if self._declaration is not None:
+                    self._declaration.compare(sender, term)
 
+    def _handle_event(self, worker: WorkerLink, event: tuple[Any, ...], now: float) -> None:
         worker.has_replied = True
         match event:
             case (protocol.RESULTS, list(results), int(capacity)):
                 worker.capacity = capacity
                 for result in results:
                     self._handle_result(worker, result, now)
-            case (protocol.GRANT, int(number), int(max_jobs), int(target_bytes), int(max_bytes)):
+            case (protocol.GRANT, int(number), int(jobs), int(target_bytes), int(max_bytes), *rest):
                 if number.bit_length() > MAX_GRANT_NUMBER_BITS:
                     return
                 target_bytes = min(target_bytes, self._limits.max_bytes)
-                worker.grants.append(ReceivedGrant(number, max_jobs, target_bytes, max_bytes))
+                min_time_left = protocol.seconds(rest[0]) if rest and type(rest[0]) is int else 0
+                grant = ReceivedGrant(number, jobs, target_bytes, max_bytes, min_time_left)
+                worker.grants.append(grant)
+            case (protocol.OPENED, term, int(capacity)) if self._declaration is not None:
+                worker.capacity = capacity
+                worker.fit = self._declaration.compare(worker.pid, term)
             case (protocol.RETURNED, list(attempts)):
                 self._dispatcher.returned(worker, [n for n in attempts if type(n) is int])
             case (protocol.CLOSING, list(attempts)):
@@ -337,6 +403,9 @@ class Submitter:
     def send_reserve(self, worker: WorkerLink) -> None:
         self._send(worker, (protocol.RESERVE, worker.reserved))
 
+    def send_backlog(self, worker: WorkerLink, report: BacklogReport) -> None:
+        self._send(worker, report.to_command(trio.current_time()))
+
     def send_jobs(self, worker: WorkerLink, grant: int | None, jobs: list[PendingJob]) -> None:
         if worker.has_queue:
             entries = [
@@ -368,8 +437,8 @@ class Submitter:
         if monitor is not None:
             self._endpoint.demonitor(monitor)
 
-    def report_no_worker(self) -> None:
-        self._no_worker_error = self._on_no_worker()
+    def report_no_worker(self) -> Exception | None:
+        return self._on_no_worker()
 
     def _log_no_worker(self) -> None:
         groups = self._scope.names()
@@ -387,10 +456,15 @@ class Submitter:
     def _send(self, worker: WorkerLink, command: tuple[Any, ...]) -> None:
         if worker not in self._sessions:
             self._sessions[worker] = self._endpoint.monitor(worker.pid, worker.node)
-            options = {protocol.LEVEL: int(self._level), protocol.MAX_BYTES: self._limits.max_bytes}
-            self._endpoint.send(worker.pid, worker.node, (protocol.OPEN, options))
+            self._open(worker.pid, worker.node)
 
         self._endpoint.send(worker.pid, worker.node, command)
+
+    def _open(self, pid: Pid, node: NodeName) -> None:
+        options = {protocol.LEVEL: int(self._level), protocol.MAX_BYTES: self._limits.max_bytes}
+        if self._declaration is not None:
+            options[protocol.DECLARATION] = self._declaration.term
+        self._endpoint.send(pid, node, (protocol.OPEN, options))
 
     # -- workers that only answer plain calls -----------------------------------------------------
 

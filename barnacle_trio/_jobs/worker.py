@@ -28,11 +28,12 @@ from barnacle_trio.distribution._processes.router import Processes
 from barnacle_trio.distribution._protocol.pg import MAX_MEMBERSHIPS
 from barnacle_trio.etf import Atom, Pid, encode
 from . import protocol
+from .backpressure import Backpressure, current_backpressure
 from .endpoint import Endpoint
 from .plain_calls import PlainCalls
 from .protocol import BUSY, ERROR, LOST, OK, SCOPE
 from .scheduler import Grant, JobRequest, Scheduler, Turn
-from .sessions import Sessions, SubmitterSession
+from .sessions import ServedDeclaration, Sessions, SubmitterSession
 from .turns import RunningTurn, encode_batch
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -55,6 +56,7 @@ class WorkerOptions(NamedTuple):
     slots: int
     batch: int
     takes_plain_calls: bool = True  # Whether it joins the group that gen_server callers use.
+    declaration: ServedDeclaration | None = None  # Only a remote function has one.
 
 
 def worker_options(
@@ -111,7 +113,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
 
 
 class RequestOwner(Protocol):
-    """Where the outcome of a job goes: to a `SubmitterSession`, or to a process that made a plain call."""
+    """Where the outcome of a job goes: to a `SubmitterSession`, or to a gen_server caller."""
 
     def finish(
         self, request: JobRequest, status: Atom, payload: protocol.Payload, failure: Failure | None
@@ -149,6 +151,8 @@ class JobWorker:
         self._running_calls = executors.running
         self._context = copy_context()
         self._context.run(is_serving_peer.set, True)
+        backpressure = None if options.declaration is None else Backpressure(self.wake)
+        self._context.run(current_backpressure.set, backpressure)
         self._failure_kinds = CrashDeduplicator()
 
         uses_threads = isinstance(self._executor, ThreadExecutor)
@@ -158,6 +162,7 @@ class JobWorker:
             batch=options.batch,
             local=processes.signals.local,
             max_suspended=MAX_SUSPENDED_THREADS if uses_threads else None,
+            backpressure=backpressure,
         )
         self._turns: dict[Turn, RunningTurn] = {}
         self._running_jobs = 0
@@ -167,7 +172,9 @@ class JobWorker:
         self._turn_waiters = trio.lowlevel.ParkingLot()
 
         self._endpoint = Endpoint(processes, nursery, options.name)
-        self._sessions = Sessions(self._endpoint, self._scheduler, self._limits, self._cancel)
+        self._sessions = Sessions(
+            self._endpoint, self._scheduler, self._limits, self._cancel, options.declaration
+        )
         self._plain_calls = PlainCalls(
             self._endpoint, self._scheduler, processes, self._cancel, self._state
         )
@@ -258,7 +265,7 @@ class JobWorker:
     def _handle_message(self, message: Any, now: float) -> None:
         opened = protocol.open_envelope(message)
         if opened is not None:
-            self._sessions.handle_command(*opened)
+            self._sessions.handle_command(*opened, now)
         elif type(message) is Down:
             self._sessions.handle_down(message)
         else:

@@ -243,6 +243,7 @@ class Runtime:
             processes=self.processes,
             scope=self.groups.scope(SCOPE),
             call=self._call,
+            prober=self.manager,
             nursery=self.nursery,
             **options,
         )

@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import trio
 
-from barnacle_trio._conversion.api import within_limits
-from barnacle_trio._errors import ConfigurationError, RemoteError
+from barnacle_trio._conversion.api import ConversionError, within_limits
+from barnacle_trio._errors import ConfigurationError, ConnectError, RemoteError
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.slots import submission_level
-from barnacle_trio._jobs.submitter import Submitter
+from barnacle_trio._jobs.submitter import StartLimit, Submitter
 from barnacle_trio._names import NodeName
+from .binding import Shape
 from .directory import Directory
 from .function import CallOptions, Definition, RemoteFunction, definition_of, options_of
 from .host import Host
 from .legacy_streams import LegacyStreamServers
 from .protocol import STREAM_JOB_PREFIX
 from .tracing import end_span, record_worker, start_client_span
+from .versions import CallerDeclaration
+
+# A call counts as urgent as if its timeout were shorter by this fraction. The margin absorbs the
+# variation of run times and of the network.
+TIMEOUT_MARGIN = 0.1
+# The range of the delays, in seconds, between attempts to reach the node of waiting calls again.
+MIN_REDIAL_DELAY = 0.05
+MAX_REDIAL_DELAY = 0.5
 
 
 class CallRoute:
@@ -30,7 +40,8 @@ class CallRoute:
     def __init__(self, caller: Caller, node: NodeName | None) -> None:
         self._caller = caller
         self._node = node
-        self._submitters: dict[tuple[str, bool, Level], Submitter] = {}
+        self._submitters: dict[tuple[str, bool, bytes, Level], Submitter] = {}
+        self._is_redialling = False
         self.users = 0
 
     def __enter__(self) -> CallRoute:
@@ -47,7 +58,9 @@ class CallRoute:
         host = self._caller.host
         host.check_open()
 
-        key = (definition.wire_name, definition.signature.is_stream, submission_level())
+        # One program can have several versions of a function, as a notebook does.
+        version = definition.declaration.encoded
+        key = (definition.name, definition.signature.is_stream, version, submission_level())
         if key not in self._submitters:
             self._submitters[key] = self._create_submitter(definition, key[-1])
         return self._submitters[key]
@@ -62,8 +75,31 @@ class CallRoute:
 
         report = partial(self._caller.directory.report_missing, definition, self._node)
         return host.create_submitter(
-            name, level, node=self._node, on_no_worker=report, plain_workers=plain_workers
+            name,
+            level,
+            node=self._node,
+            on_no_worker=report,
+            plain_workers=plain_workers,
+            declaration=CallerDeclaration(definition, self._caller.directory.versions),
         )
+
+    def start_redialling(self, node: NodeName) -> None:
+        """Connect to the route's node again whenever calls wait for it, until that succeeds."""
+        host = self._caller.host
+        if not self._is_redialling and not host.processes.left:
+            self._is_redialling = True
+            host.nursery.start_soon(self._redial, node, name=f"redial {node}")
+
+    async def _redial(self, node: NodeName) -> None:
+        delay = MIN_REDIAL_DELAY
+        with suppress(trio.ClosedResourceError):
+            while self.users and not self._caller.is_connected(node):
+                await trio.sleep(delay)
+                delay = min(2 * delay, MAX_REDIAL_DELAY)
+                if any(submitter.waiting for submitter in self._submitters.values()):
+                    with suppress(ConnectError):
+                        await self._caller.host.connect_peer(node)
+        self._is_redialling = False
 
     def close(self) -> None:
         for submitter in self._submitters.values():
@@ -85,9 +121,14 @@ class Caller:
         return self._routes[node]
 
     def release_route(self, node: NodeName) -> None:
-        """Close the route to a node if it is unused and the node is gone, perhaps for good."""
+        """If a node is gone, perhaps for good, close its route, or dial it if that is in use."""
         route = self._routes.get(node)
-        if route is not None and not route.users and not self.is_connected(node):
+        if route is None or self.is_connected(node):
+            return
+
+        if route.users:
+            route.start_redialling(node)
+        else:
             self._routes.pop(node).close()
 
     def is_connected(self, node: str | None) -> bool:
@@ -108,15 +149,16 @@ class Caller:
         definition = call_definition(function, "run")
         options = options_of(function)
         request = self.dump_request(definition, args, kwargs)
+        shape = (len(args), *kwargs)
 
         span = start_client_span(definition.name, request)
         try:
             if options.timeout == math.inf:
-                job = await self.submit(definition, options, request)
+                job = await self.submit(definition, options, request, shape)
             else:
-                job = await self._submit_with_timeout(definition, options, request)
+                job = await self._submit_with_timeout(definition, options, request, shape)
             record_worker(span, job.node)
-            result = load_result(definition, job)
+            result = load_result(definition, job, self.directory)
         except BaseException as error:
             end_span(span, error)
             raise
@@ -124,19 +166,36 @@ class Caller:
         end_span(span)
         return result
 
-    async def submit(self, definition: Definition, options: CallOptions, request: Any) -> Job:
-        """Run the job for a call, without converting anything."""
-        if options.node is not None and not self.is_connected(options.node):
-            await self.host.connect_peer(options.node)
+    async def submit(
+        self, definition: Definition, options: CallOptions, request: Any, shape: Shape = (0,)
+    ) -> Job:
+        """Run the job for a call, without converting anything or enforcing ``timeout``."""
+        now = trio.current_time()
+        deadline = now + options.timeout * (1 - TIMEOUT_MARGIN)
+        start_limit = None
+        if options.start_timeout < math.inf:
+            create_error = partial(self.directory.overloaded_error, definition, options)
+            start_limit = StartLimit(now + options.start_timeout, create_error)
 
+        if not self.is_connected(options.node):
+            await self.connect(definition, options)
         with self.route(options.node) as route:
-            return await route.submitter(definition).run(request, options.policy)
+            return await route.submitter(definition).run(
+                request, options.policy, shape=shape, deadline=deadline, start_limit=start_limit
+            )
+
+    async def connect(self, definition: Definition, options: CallOptions) -> None:
+        """Connect to the node to which calls are restricted, within their ``start_timeout``."""
+        with trio.move_on_after(options.start_timeout):
+            await self.host.connect_peer(options.node or self.host.name)
+            return
+        raise self.directory.overloaded_error(definition, options)
 
     async def _submit_with_timeout(
-        self, definition: Definition, options: CallOptions, request: Any
+        self, definition: Definition, options: CallOptions, request: Any, shape: Shape
     ) -> Job:
         with trio.move_on_after(options.timeout):
-            return await self.submit(definition, options, request)
+            return await self.submit(definition, options, request, shape)
         raise self.directory.timeout_error(definition, options)
 
 
@@ -152,14 +211,18 @@ def call_definition(function: object, method: str) -> Definition:
     return definition
 
 
-def load_result(definition: Definition, job: Job) -> Any:
+def load_result(definition: Definition, job: Job, directory: Directory) -> Any:
     """Return the result of a finished call, or raise its exception."""
     try:
         term = job.result
     except RemoteError as error:
         raised = definition.exceptions.rebuild(error.with_traceback(None))
     else:
-        return definition.signature.load_result(term)
+        try:
+            return definition.signature.load_result(term)
+        except ConversionError as error:
+            directory.versions.explain(error, definition, job.node)
+            raise
 
     try:
         raise raised

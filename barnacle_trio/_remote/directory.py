@@ -8,7 +8,7 @@ from typing import Any
 
 from barnacle_trio._errors import ProcessDown
 from barnacle_trio._formatting import shorten
-from barnacle_trio._jobs.job import JobTimeoutError
+from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
 from barnacle_trio._jobs.protocol import SCOPE, plain_group
 from barnacle_trio._streams.protocol import stream_group
 from barnacle_trio._util.logs import RateLimitedLogger
@@ -16,6 +16,7 @@ from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.etf import Atom, Pid
 from .function import CallOptions, Definition
 from .protocol import NAME_PREFIX
+from .versions import Versions
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -24,7 +25,7 @@ NOPROC = Atom("noproc")
 
 
 class NotServedError(ProcessDown):
-    """The node that a call was restricted to does not serve the function."""
+    """The node in ``options(node=...)`` does not serve the function. The call has not run."""
 
     def __str__(self) -> str:
         return str(self.process)
@@ -42,6 +43,7 @@ class Directory:
     def __init__(self, groups: Groups, is_connected: Callable[[str | None], bool]) -> None:
         self._is_connected = is_connected
         self._groups = groups
+        self.versions = Versions(groups)
         self._log = RateLimitedLogger(logger)
 
     def servers(self, group: Any, node: str | None) -> list[Pid]:
@@ -53,17 +55,25 @@ class Directory:
         """Handle a call that has had no worker for some seconds. Return its error, if it fails."""
         problem = self.describe_missing(definition, node)
         if node is not None:
-            return NotServedError(NOPROC, f"cannot call {definition.name}(): {problem}")
+            return NotServedError(NOPROC, f"cannot call {definition.label}(): {problem}")
 
-        self._log.warning("calls of %s() are waiting: %s", definition.name, problem)
+        self._log.warning("calls of %s() are waiting: %s", definition.label, problem)
         return None
 
     def timeout_error(self, definition: Definition, options: CallOptions) -> JobTimeoutError:
         """Return the error for a call that has exceeded its timeout."""
-        text = f"{definition.name}() did not finish within {options.timeout:g} s"
-        if not self.servers(group_of(definition), options.node):
-            text += f": {self.describe_missing(definition, options.node)}"
-        return JobTimeoutError(text)
+        text = f"{definition.label}() did not finish within {options.timeout:g} s"
+        return JobTimeoutError(text + self._explain_wait(definition, options.node))
+
+    def overloaded_error(self, definition: Definition, options: CallOptions) -> Overloaded:
+        """Return the error for a call that no worker has taken within its ``start_timeout``."""
+        text = f"no worker has started {definition.label}() within {options.start_timeout:g} s"
+        return Overloaded(text + self._explain_wait(definition, options.node))
+
+    def _explain_wait(self, definition: Definition, node: str | None) -> str:
+        if self.servers(group_of(definition), node):
+            return self.versions.describe_difference(definition, node)
+        return f": {self.describe_missing(definition, node)}"
 
     def describe_missing(self, definition: Definition, node: str | None) -> str:
         if not self._is_connected(node):
@@ -72,7 +82,8 @@ class Directory:
             return f"{node or 'every node that serves it'} is draining or overloaded"
 
         subject = "no connected node serves it" if node is None else f"{node} does not serve it"
-        return f"{subject} (served: {self._list_served(node)})"
+        difference = self.versions.describe_difference(definition, node)
+        return f"{subject} (served: {self._list_served(node)}){difference}"
 
     def _list_served(self, node: str | None) -> str:
         names = []

@@ -16,11 +16,12 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 from barnacle_trio._conversion.api import Style
 from barnacle_trio._errors import ConfigurationError, printable
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio._jobs.dispatcher import RetryPolicy
+from barnacle_trio._jobs.backlog import RetryPolicy
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.validation import check_choice, check_count, check_seconds
 from .batches import call_as_batch, check_batchable
+from .declaration import Declaration, declare
 from .exceptions import DeclaredExceptions, class_path
 from .protocol import NAME_PREFIX
 from .signature import Signature
@@ -61,6 +62,12 @@ class Definition:
         return Signature(self.function, self.label, self.style)
 
     @cached_property
+    def declaration(self) -> Declaration:
+        module = getattr(self.function, "__module__", None) or "__main__"
+        # Processes of `multiprocessing` import the main program under this name.
+        return declare(self.signature, module.replace("__mp_main__", "__main__"), self.style)
+
+    @cached_property
     def exceptions(self) -> DeclaredExceptions:
         return DeclaredExceptions(self.raises, self.style)
 
@@ -92,6 +99,7 @@ class CallOptions:
     node: NodeName | None = None
     timeout: float = math.inf
     retries: int = 0
+    start_timeout: float = math.inf
 
     @cached_property
     def policy(self) -> RetryPolicy:
@@ -167,6 +175,7 @@ class RemoteFunction(Generic[P, Result_co]):
         node: str | None = _UNCHANGED,
         timeout: float = _UNCHANGED,
         retries: int = _UNCHANGED,
+        start_timeout: float = _UNCHANGED,
     ) -> Self:
         """Return a copy of the function with options for its calls. Omitted options are kept.
 
@@ -179,6 +188,9 @@ class RemoteFunction(Generic[P, Result_co]):
             call is then cancelled, and raises `TimeoutError`. By default, there is no limit.
           retries: how often the call runs again after its worker was lost; 0 by default. The lost
             worker may have run the function too. A call whose function raised is never repeated.
+          start_timeout: seconds after which a call or a stream that no worker has taken raises
+            `Overloaded`. The function has then not run, and will not. A call that a worker holds,
+            or that was lost once, goes on until ``timeout``. By default, there is no limit.
 
         Raises:
           ValueError: an option is invalid.
@@ -192,6 +204,9 @@ class RemoteFunction(Generic[P, Result_co]):
         if retries is not _UNCHANGED:
             check_count("retries", retries, minimum=0)
             options = replace(options, retries=retries)
+        if start_timeout is not _UNCHANGED:
+            check_seconds("start_timeout", start_timeout)
+            options = replace(options, start_timeout=float(start_timeout))
         return type(self)(self._definition, self._implementation, options, self._serve_options)
 
     def implement(

@@ -13,8 +13,8 @@ import trio
 
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._errors import copy_exception
+from barnacle_trio._jobs.backlog import PendingJob
 from barnacle_trio._jobs.bulk import Arguments, Feeder, JobResults, open_jobs
-from barnacle_trio._jobs.dispatcher import PendingJob
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._util.background import open_background
@@ -40,9 +40,9 @@ def open_calls(
 async def _open_calls(
     caller: Caller, definition: Definition, options: CallOptions, arguments: Arguments
 ) -> AsyncIterator[JobResults]:
-    if options.node is not None and not caller.is_connected(options.node):
+    if not caller.is_connected(options.node):
         with trio.move_on_after(options.timeout) as scope:
-            await caller.host.connect_peer(options.node)
+            await caller.connect(definition, options)
         if scope.cancelled_caught:
             raise caller.directory.timeout_error(definition, options)
 
@@ -57,8 +57,10 @@ class _CallFeeder(Feeder):
     """Submits the calls of one `Node.run_many` block.
 
     Arguments are read ahead. The time for which a call waits behind other calls of the block does
-    not count against its timeout, or reading ahead would make calls fail.
+    not count against its timeouts, or reading ahead would make calls fail.
     """
+
+    method = "run_many"
 
     def __init__(
         self,
@@ -74,6 +76,7 @@ class _CallFeeder(Feeder):
         # When the clock of each unfinished call started, and its span. The earliest comes first.
         self._calls: OrderedDict[PendingJob, tuple[float, Any]] = OrderedDict()
         self._last_progress = -math.inf  # When a call last went to a worker, or ended there.
+        self._last_result_at = -math.inf  # When a worker last finished a call.
         self._not_served: NotServedError | None = None
 
     async def run(self, arguments: Arguments) -> None:
@@ -81,6 +84,8 @@ class _CallFeeder(Feeder):
             async with open_background("run_many") as nursery:
                 if self._options.timeout < math.inf:
                     nursery.start_soon(self._time_out_calls)
+                if self._options.start_timeout < math.inf:
+                    nursery.start_soon(self._shed_calls)
                 await super().run(arguments)
         finally:
             for _start, span in self._calls.values():
@@ -101,6 +106,24 @@ class _CallFeeder(Feeder):
                 self._submitter.cancel(job)
                 error = self._caller.directory.timeout_error(self._definition, self._options)
                 self.job_done(job, Job(job.argument, error=error), 0)
+            await trio.sleep_until(next_deadline)
+
+    async def _shed_calls(self) -> None:
+        start_timeout = self._options.start_timeout
+        while True:
+            now = trio.current_time()
+            next_deadline = now + start_timeout
+            # While a worker holds a call of the block, the others wait behind that call.
+            if all(job.worker is None for job in self._calls):
+                for job in list(self._calls):
+                    deadline = max(job.queued_at, self._last_result_at) + start_timeout
+                    if deadline > now:
+                        next_deadline = min(next_deadline, deadline)
+                    else:
+                        error = self._caller.directory.overloaded_error(
+                            self._definition, self._options
+                        )
+                        self._submitter.shed(job, error)
             await trio.sleep_until(next_deadline)
 
     def _restart_if_held_up(self, job: PendingJob) -> bool:
@@ -129,6 +152,7 @@ class _CallFeeder(Feeder):
             raise
 
         job.argument = argument
+        job.shape = (1,)
         self._calls[job] = (trio.current_time(), span)
         return job
 
@@ -141,11 +165,17 @@ class _CallFeeder(Feeder):
     def job_done(self, job: PendingJob, result: Job, size: int) -> None:
         _start, span = self._calls.pop(job)
         record_worker(span, result.node)
+        if result.node is not None:
+            self._last_result_at = trio.current_time()
         if job.attempt:
             self._last_progress = trio.current_time()
 
         try:
-            result = Job(job.argument, load_result(self._definition, result), node=result.node)
+            result = Job(
+                job.argument,
+                load_result(self._definition, result, self._caller.directory),
+                node=result.node,
+            )
         except Exception as error:
             result = Job(job.argument, error=error, node=result.node)
             end_span(span, error)

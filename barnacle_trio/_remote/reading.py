@@ -9,11 +9,13 @@ from typing import Any, Self
 
 import trio
 
+from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._errors import ConfigurationError, ProcessDown, RemoteError
 from barnacle_trio._streams.protocol import MAX_STREAMS
 from barnacle_trio._util.blocks import NeedsAsyncWith
 from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf._encode import pre_encode
+from .binding import Shape
 from .caller import Caller
 from .directory import NotServedError
 from .function import CallOptions, Definition, definition_of, options_of
@@ -36,7 +38,8 @@ def open_stream(
         )
 
     request = caller.dump_request(definition, args, kwargs)
-    return StreamBlock(RemoteStream(caller, definition, options_of(function), request))
+    shape = (len(args), *kwargs)
+    return StreamBlock(RemoteStream(caller, definition, options_of(function), request, shape))
 
 
 class StreamBlock(NeedsAsyncWith):
@@ -61,14 +64,19 @@ class RemoteStream:
     """An async iterator over the converted items of a remote generator."""
 
     def __init__(
-        self, caller: Caller, definition: Definition, options: CallOptions, request: Any
+        self,
+        caller: Caller,
+        definition: Definition,
+        options: CallOptions,
+        request: Any,
+        shape: Shape,
     ) -> None:
         self._caller = caller
         self._host = caller.host
         self._definition = definition
         self._options = options
         self._request = request
-        self._load = definition.signature.load_result
+        self._shape = shape
 
         self._deadline = inf
         self._span: Any = None
@@ -139,6 +147,15 @@ class RemoteStream:
         self.close(raised)
         raise raised
 
+    def _load(self, term: Any) -> Any:
+        try:
+            return self._definition.signature.load_result(term)
+        except ConversionError as error:
+            reader = None if self._attempt is None else self._attempt.reader
+            node = None if reader is None else reader.node
+            self._caller.directory.versions.explain(error, self._definition, node)
+            raise
+
     async def _receive(self) -> Any:
         if self.has_arrived_items:
             return await self._receive_with_retries()
@@ -183,7 +200,7 @@ class RemoteStream:
         self._host.check_open()
         # The submitter must not repeat the job, because it cannot know whether items have arrived.
         options = replace(self._options, retries=0)
-        attempt = StreamAttempt(self._caller, self._definition, options, self._request)
+        attempt = StreamAttempt(self._caller, self._definition, options, self._request, self._shape)
         self._attempt = attempt
         await attempt.submit(self._deadline)
         return attempt

@@ -17,6 +17,7 @@ from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS
 from barnacle_trio._util.background import open_background
 from barnacle_trio.distribution._processes.gen_server import GenServer
 from barnacle_trio.etf import Pid
+from .binding import Binder
 from .caller import Caller
 from .function import CallOptions, RemoteFunction
 from .handler import Adapter, Served, prepare
@@ -100,7 +101,11 @@ class FunctionServer:
 
         with host.exposed.expose({(ERPC_MODULE, definition.name): call_by_erpc}):
             options = WorkerOptions(
-                definition.wire_name, served.handler, served.max_concurrent, served.batch
+                definition.wire_name,
+                served.handler,
+                served.max_concurrent,
+                served.batch,
+                declaration=Binder(definition.declaration),
             )
             await self._serve_jobs(options, task_status=task_status)
 
@@ -122,6 +127,7 @@ class FunctionServer:
                 slots,
                 batch=1,
                 takes_plain_calls=False,
+                declaration=Binder(definition.declaration),
             )
             process = GenServer(
                 host.messaging,

@@ -16,6 +16,7 @@ from barnacle_trio._conversion.api import (
     converter_for,
     namespace_of,
 )
+from barnacle_trio._conversion.hints import name_of
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import signature_of
@@ -31,6 +32,7 @@ class _Slot(NamedTuple):
     """A parameter or the result, with its position for error messages."""
 
     position: str
+    annotation: Any
     dump: Callable[[Any], Any]
     load: Callable[[Any], Any]
 
@@ -47,6 +49,9 @@ class Signature:
         self._style = style
         self._signature = signature_of(function)
         hints = self._resolve_annotations(function)
+        self.text = name + _format_signature(self._signature, hints)
+        # With the annotations by which the values are converted.
+        self.parameters: list[Parameter] = []
 
         self._positional: list[_Slot] = []
         self._keywords: dict[str, _Slot] = {}
@@ -71,6 +76,11 @@ class Signature:
             )
         else:
             self._result = self._slot("result", result)
+
+    @property
+    def result_annotation(self) -> Any:
+        """The annotation of the result, or of a stream's items."""
+        return self._result.annotation
 
     @property
     def has_fixed_parameters(self) -> bool:
@@ -98,6 +108,7 @@ class Signature:
         if parameter.default is None:
             annotation = DefaultsToNone(annotation)
         slot = self._slot(parameter.name, annotation)
+        self.parameters.append(parameter.replace(annotation=annotation))
         if parameter.kind is Parameter.VAR_POSITIONAL:
             self._extra_positional = slot
             return
@@ -133,7 +144,7 @@ class Signature:
             converter = converter_for(annotation, self._style)
         except ConfigurationError as error:
             raise ConfigurationError(f"{self.name}(): {position}: {error}") from None
-        return _Slot(position, converter.dump, converter.load)
+        return _Slot(position, annotation, converter.dump, converter.load)
 
     # -- arguments --------------------------------------------------------------------------------
 
@@ -160,6 +171,8 @@ class Signature:
         if type(request) is dict:
             terms = request.get(ARGS, [])
             keywords = named_items(request[KWARGS]) if KWARGS in request else {}
+        if isinstance(terms, Exception):  # From `Binder`.
+            raise terms
         if type(terms) is not list or keywords is None:
             raise TypeError(
                 f"{self.name}(): expected a map with the list `args` and the keywords `kwargs`, "
@@ -219,14 +232,7 @@ class Signature:
                 raise self._binding_error(f"missing the argument {name!r}")
 
     def _binding_error(self, problem: str) -> TypeError:
-        parameters = [
-            parameter.replace(
-                annotation=Parameter.empty,
-                default=Parameter.empty if parameter.default is Parameter.empty else _Default(),
-            )
-            for parameter in self._signature.parameters.values()
-        ]
-        signature = f"{self.name}{inspect.Signature(parameters)}"
+        signature = self.name + _format_signature(self._signature, {})
         return TypeError(f"{self.name}(): {problem}; the signature is {signature}")
 
     def _positional_slot(self, index: int) -> _Slot:
@@ -268,11 +274,27 @@ def _outline(request: Any) -> str:
     return "`kwargs` that are not a keyword list or a map with names as keys"
 
 
-class _Default:
-    """Stands for a default value in an error message. The value itself could be a secret."""
+class _Text(str):
+    """Appears in a formatted signature without quotes."""
 
     def __repr__(self) -> str:
-        return "..."
+        return str(self)
+
+
+def _format_signature(signature: inspect.Signature, hints: Mapping[str, Any]) -> str:
+    """Format a signature with the annotations in ``hints``. Defaults could be secrets."""
+
+    def annotation(name: str) -> Any:
+        return _Text(name_of(hints[name])) if name in hints else Parameter.empty
+
+    parameters = [
+        parameter.replace(
+            annotation=annotation(parameter.name),
+            default=Parameter.empty if parameter.default is Parameter.empty else _Text("..."),
+        )
+        for parameter in signature.parameters.values()
+    ]
+    return str(inspect.Signature(parameters, return_annotation=annotation("return")))
 
 
 def returns_async_iterator(function: Callable[..., Any]) -> bool:

@@ -18,6 +18,7 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.messaging import SHUTDOWN
 from barnacle_trio.distribution._processes.signals import locate
 from barnacle_trio.etf import Atom, Pid
+from .binding import Shape
 from .caller import Caller
 from .directory import NOPROC, group_of
 from .function import CallOptions, Definition
@@ -32,7 +33,12 @@ class StreamAttempt:
     """
 
     def __init__(
-        self, caller: Caller, definition: Definition, options: CallOptions, request: dict[Atom, Any]
+        self,
+        caller: Caller,
+        definition: Definition,
+        options: CallOptions,
+        request: dict[Atom, Any],
+        shape: Shape,
     ) -> None:
         self.reader: StreamReader | None = None  # Set once a server has the stream.
 
@@ -41,6 +47,7 @@ class StreamAttempt:
         self._definition = definition
         self._options = options
         self._request = request
+        self._shape = shape
 
         self._error: Exception | None = None
         self._refusals: tuple[Atom, ...] = ()  # The reasons that prove that nothing has run.
@@ -100,7 +107,9 @@ class StreamAttempt:
         request = {**self._request, READER: (self._inbox.pid, self._ref, *flow_options(limits))}
         try:
             with self._job_scope:
-                job = await self._caller.submit(self._definition, self._options, request)
+                job = await self._caller.submit(
+                    self._definition, self._options, request, self._shape
+                )
                 if self.reader is None:  # Otherwise, the server reports how the stream ends.
                     await self._handle_unstarted(job)
         except Exception as error:

@@ -16,6 +16,7 @@ from barnacle_trio._errors import (
     PeerUnreachable,
     exception_chain,
 )
+from barnacle_trio._jobs.job import Overloaded
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import describe_loss, describe_peer_error, one_line
 from barnacle_trio._util.sockets import is_local
@@ -68,7 +69,8 @@ class Reachability:
                 # The call's own timeout came first. Its caller needs the explanation just as much.
                 if self.is_connected:
                     raise
-                raise ClusterUnreachable(self._explain("before the call timed out")) from error
+                kind = Overloaded if isinstance(error, Overloaded) else ClusterUnreachable
+                raise kind(self._explain("before the call timed out")) from error
             finally:
                 self._calls.discard(scope)
 

@@ -246,7 +246,8 @@ defmodule Python do
       delay: @min_delay_ms,
       alone: false,
       # Without a grant, a worker that is already gone could use up the only attempt.
-      needs_grant: true
+      needs_grant: true,
+      deadline: deadline
     }
 
     case in_helper(fn -> offer(job) end, deadline) do
@@ -356,7 +357,8 @@ defmodule Python do
       workers: fn -> workers(name) end,
       delay: @min_delay_ms,
       alone: false,
-      needs_grant: false
+      needs_grant: false,
+      deadline: :infinity
     }
 
     attempt_job(job, 1)
@@ -486,18 +488,18 @@ defmodule Python do
 
     if queued != [] and not job.needs_grant and job.size <= @max_offer_bytes do
       worker = Enum.random(queued)
-      open(worker)
+      open(worker, job)
       command(worker, {:run, nil, [job.entry], 0})
       await_result(job, worker, [worker])
     else
-      await_grant(job, reserve(queued, []))
+      await_grant(job, reserve(job, queued, []))
     end
   end
 
   # `sessions` are the workers that were contacted before. Reserves a turn at the other workers.
-  defp reserve(workers, sessions) do
+  defp reserve(job, workers, sessions) do
     new = workers -- sessions
-    Enum.each(new, &open/1)
+    Enum.each(new, &open(&1, job))
     Enum.each(new, &command(&1, {:reserve, 1}))
     new ++ sessions
   end
@@ -520,7 +522,7 @@ defmodule Python do
     after
       job.delay ->
         case job.workers.() do
-          {queued, []} -> await_grant(back_off(job), reserve(queued, sessions))
+          {queued, []} -> await_grant(back_off(job), reserve(job, queued, sessions))
           {_queued, _plain} -> :busy
         end
     end
@@ -539,7 +541,7 @@ defmodule Python do
       {@envelope, @version, ^worker, event} when event in @not_started ->
         Enum.each(sessions, &command(&1, {:reserve, 1}))
         {queued, _plain} = job.workers.()
-        await_grant(job, reserve(queued, sessions))
+        await_grant(job, reserve(job, queued, sessions))
 
       {@envelope, @version, ^worker, {:closed, reason}} ->
         {:lost, reason, worker}
@@ -553,10 +555,14 @@ defmodule Python do
     end
   end
 
-  defp open(worker) do
+  defp open(worker, job) do
     Process.monitor(worker)
-    command(worker, {:open, %{}})
+    command(worker, {:open, session_options(job.deadline)})
   end
+
+  # An overloaded worker prefers the calls that can still finish in time. A tenth is kept as a margin.
+  defp session_options(:infinity), do: %{}
+  defp session_options(deadline), do: %{time_left: div(time_left(deadline) * 9, 10)}
 
   defp command(worker, body), do: send(worker, {@envelope, @version, self(), body})
 

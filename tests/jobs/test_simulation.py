@@ -8,8 +8,10 @@ from collections import Counter
 
 import pytest
 
-from barnacle_trio._jobs.dispatcher import Dispatcher, PendingJob, ReceivedGrant, RetryPolicy
+from barnacle_trio._jobs.backlog import PendingJob, RetryPolicy
+from barnacle_trio._jobs.dispatcher import Dispatcher
 from barnacle_trio._jobs.protocol import SHARED_MESSAGE_BYTES, Level
+from barnacle_trio._jobs.routing import ReceivedGrant
 from barnacle_trio._jobs.scheduler import JobRequest, Lane, Reservation, Scheduler
 from barnacle_trio.etf import Atom, Pid
 
@@ -142,7 +144,7 @@ class SimulatedSubmitter:
         self.node = node
         self.workers = {worker.pid: worker for worker in workers}
         self.results = []
-        self.dispatcher = Dispatcher(self, is_nested=False)
+        self.dispatcher = Dispatcher(self, self, is_nested=False, is_for_calls=False)
 
         slots = {worker.pid: worker.slots * worker.batch for worker in workers}
         self.dispatcher.set_workers(slots, slots)
@@ -166,6 +168,12 @@ class SimulatedSubmitter:
 
     def send_cancel(self, link, attempt):
         self.send(link, lambda worker: worker.scheduler.cancel(worker.requests[self, attempt]))
+
+    def probe(self, node):
+        pass
+
+    def unanswered_since(self, node):
+        return None
 
     def job_sent(self, job):
         pass
@@ -193,7 +201,7 @@ def test_every_job_runs_exactly_once(seed, monkeypatch):
         payload = bytes(LARGE if rng.random() < 0.1 else 10)
         job = PendingJob(submitter, rng.randrange(2), number, payload, RetryPolicy())
         time = rng.choice(bursts)
-        world.at(time, submitter, lambda job=job: job.owner.dispatcher.add(job))
+        world.at(time, submitter, lambda job=job: job.owner.dispatcher.add(job, world.now))
 
         if rng.random() < 0.1:
             cancelled.add(number)
@@ -221,7 +229,7 @@ def test_lost_worker_takes_its_grants_along():
     submitter = SimulatedSubmitter(world, "node", workers)
     dispatcher = submitter.dispatcher
     job = PendingJob(submitter, None, 1, b"", RetryPolicy())
-    dispatcher.add(job)
+    dispatcher.add(job, 0)
     dispatcher.dispatch(0)
 
     link = job.worker

@@ -72,8 +72,10 @@ async def test_worker_checks_arguments_and_results():
         return "many"
 
     async with open_cluster(discount, count) as (caller, _):
-        with pytest.raises(RemoteError, match=r"discount\(\): order: expected Order"):
+        with pytest.raises(RemoteError, match="the argument 'order' has a different type"):
             await caller.run(other_version, "x")
+        with pytest.raises(RemoteError, match=r"discount\(\): order: expected Order"):
+            await caller.run_job("remote:discount", {Atom("args"): ["x"]})
         with pytest.raises(RemoteError, match=r"count\(\): result: expected int"):
             await caller.run(count)
         with pytest.raises(RemoteError, match="expected a map with the list `args`"):

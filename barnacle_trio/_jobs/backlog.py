@@ -1,0 +1,177 @@
+"""The jobs that wait at their submitter."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from .backpressure import Backpressure
+from .fair_queue import DeadlineQueue
+from .job import Job
+from .protocol import BacklogReport, Payload
+from .routing import WorkerLink
+
+
+class RetryPolicy(NamedTuple):
+    """How long an attempt at a job may take, and how often the job is attempted again."""
+
+    timeout: float = math.inf
+    retries: int = 0  # After an exception or a timeout.
+    retries_after_loss: int = 9
+
+
+class JobOwner(Protocol):
+    """A caller that waits for jobs. No method may call back into the dispatcher."""
+
+    def job_sent(self, job: PendingJob) -> None:
+        """Called when one of this owner's jobs has been sent to a worker."""
+
+    def job_done(self, job: PendingJob, result: Job, size: int) -> None:
+        """Receive the final result of a job. ``size`` is the result's encoded size in bytes."""
+
+
+@dataclass(eq=False, slots=True)
+class PendingJob:
+    """A job that has no final result yet."""
+
+    owner: JobOwner
+    lane: object  # The job's sub-queue in the `FairQueue`. Lanes are served round-robin.
+    argument: Any
+    payload: Payload  # The encoded argument.
+    policy: RetryPolicy
+    shape: Hashable = None  # Jobs with equal shapes fit the same workers; see `WorkerLink.fit`.
+    parent: Backpressure | None = None  # Of the function that waits for this job.
+    deadline: float = math.inf  # When the result will be too late for its owner.
+
+    queued_at: float = 0.0
+    failures: int = 0
+    losses: int = 0
+    last_loss: Exception | None = None
+    shed_error: Exception | None = None  # The job fails with this if it is returned unstarted.
+    needs_grant: bool = False
+    last_worker: WorkerLink | None = None
+
+    # The current attempt.
+    worker: WorkerLink | None = None
+    attempt: int = 0
+    sent_at: float = 0.0
+
+    @property
+    def is_retry(self) -> bool:
+        return self.last_worker is not None
+
+
+class Backlog:
+    """Decides which waiting job goes next.
+
+    Retried jobs come first, but for a while they are only given to a worker other than their last.
+    The other jobs wait in a `DeadlineQueue`.
+    """
+
+    def __init__(self) -> None:
+        self._queue: DeadlineQueue[object, PendingJob] = DeadlineQueue()
+        self._retries: dict[PendingJob, float] = {}  # When each may go to its last worker again.
+        self._shapes: Counter[Hashable] = Counter()
+        self._latest_deadline = -math.inf
+        self.length = 0
+        self.next_release = math.inf  # Call `release_retries` at this time.
+        self.worker_slots = 0  # Of all connected workers. `Backpressure` reads it.
+        self.abandoned = 0  # How many jobs were given up while they waited here.
+
+    def __iter__(self) -> Iterator[PendingJob]:
+        yield from self._retries
+        yield from self._queue
+
+    def add(self, job: PendingJob, *, first: bool = False) -> None:
+        """Queue a job, at the front of its lane if ``first`` is true."""
+        self._queue.add(job.lane, job, first=first)
+        self._count(job, 1)
+
+    def add_retry(self, job: PendingJob, release_at: float) -> None:
+        """Queue a job that must not go to its last worker before ``release_at``."""
+        self._retries[job] = release_at
+        self.next_release = min(self.next_release, release_at)
+        self._count(job, 1)
+
+    def remove(self, job: PendingJob) -> bool:
+        """Remove a job, and return whether it was waiting."""
+        if not self._queue.discard(job.lane, job) and self._retries.pop(job, None) is None:
+            return False
+        self._count(job, -1)
+        return True
+
+    def take(self, job: PendingJob, now: float) -> None:
+        """Remove a job that goes to a worker. Other lanes have their turn next."""
+        self.remove(job)
+        self._queue.rotate(job.lane)
+        if job.parent is not None:
+            job.parent.record_progress(now)
+
+    def release_retries(self, now: float) -> None:
+        """Move the retried jobs that have waited long enough for another worker to the queue."""
+        for job, release_at in reversed(list(self._retries.items())):
+            if release_at <= now:
+                del self._retries[job]
+                self._queue.add(job.lane, job, first=True)
+        self.next_release = min(self._retries.values(), default=math.inf)
+
+    def next_for(
+        self, worker: WorkerLink, cutoff: float, accepts: Callable[[Hashable], bool] | None
+    ) -> PendingJob | None:
+        """Return the next job for a worker that ``accepts`` only some shapes, or all if it is None.
+
+        Jobs in the queue whose deadline is before ``cutoff`` come last.
+        """
+        for job in self._retries:
+            if job.last_worker is not worker and (accepts is None or accepts(job.shape)):
+                return job
+        if accepts is None:
+            return self._queue.choose(cutoff)
+
+        shapes = set(filter(accepts, self._shapes))
+        return (
+            self._queue.choose(cutoff, accepts=lambda job: job.shape in shapes) if shapes else None
+        )
+
+    def count_for(
+        self, worker: WorkerLink, limit: int, accepts: Callable[[Hashable], bool] | None
+    ) -> int:
+        """Return how many jobs `next_for` could give to a worker, up to ``limit``."""
+        if accepts is None:
+            count = self.length
+        else:
+            count = sum(self._shapes[shape] for shape in filter(accepts, self._shapes))
+
+        if self._retries and count - len(self._retries) < limit:
+            held_back = (job for job in self._retries if job.last_worker is worker)
+            count -= sum(accepts is None or accepts(job.shape) for job in held_back)
+        return min(count, limit)
+
+    @property
+    def latest_deadline(self) -> float:
+        """An upper bound for the deadlines of the waiting jobs, which is usually exact."""
+        if self._queue.passed_over == self.length:
+            self._latest_deadline = max((job.deadline for job in self), default=-math.inf)
+        return self._latest_deadline
+
+    def report(self, now: float) -> BacklogReport:
+        """Describe the backlog for a worker."""
+        candidates = (*self._retries, *self._queue.heads())
+        oldest = min((job.queued_at for job in candidates), default=now)
+        return BacklogReport(self.length, oldest, self.latest_deadline, self.abandoned)
+
+    def _count(self, job: PendingJob, change: int) -> None:
+        self.length += change
+        self._shapes[job.shape] += change
+        if change > 0:
+            self._latest_deadline = max(self._latest_deadline, job.deadline)
+        elif not self._shapes[job.shape]:
+            self._shapes.pop(job.shape)
+            if not self.length:
+                self._latest_deadline = -math.inf
+
+        if job.parent is not None:
+            job.parent.count_waiting(self, change)

@@ -1,0 +1,65 @@
+"""Passes the backpressure of busy workers through a function that calls them.
+
+A call gives up its slot while it waits for a nested call. Without this module, a function that
+calls a slower one would therefore start all calls that reach it, and no queue would hold them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Protocol
+
+# This many nested calls may always wait, so that a function can keep a fast worker busy.
+MIN_WAITING_CALLS = 8
+# A paused function starts another call after this many seconds without progress. The waiting calls
+# might depend on that call.
+MAX_PAUSE_SECONDS = 1.0
+
+
+class Callee(Protocol):
+    """The queue for one function that is called."""
+
+    worker_slots: int
+
+
+class Backpressure:
+    """Counts the nested calls of one served function that wait for a worker.
+
+    ``wake`` is called when the function may be able to continue.
+    """
+
+    def __init__(self, wake: Callable[[], object]) -> None:
+        self._wake = wake
+        self._waiting: Counter[Callee] = Counter()
+        self._last_progress = -math.inf
+
+    def count_waiting(self, callee: Callee, change: int) -> None:
+        """Adjust the number of nested calls that wait in a queue."""
+        self._waiting[callee] += change
+        if not self._waiting[callee]:
+            del self._waiting[callee]
+        if change < 0:
+            self._wake()
+
+    def record_progress(self, now: float) -> None:
+        """Record that a nested call went to a worker, or that a top-level call was admitted."""
+        self._last_progress = now
+
+    def paused_until(self, now: float) -> float | None:
+        """Return when the next top-level call may start, or None if it may start now."""
+        end = self._last_progress + MAX_PAUSE_SECONDS
+        if not self._waiting or end <= now:
+            return None
+
+        # Calls of a function that nobody serves do not count, since there is no queue to relieve.
+        served = [callee for callee in self._waiting if callee.worker_slots]
+        waiting = sum(self._waiting[callee] for callee in served)
+        slots = sum(callee.worker_slots for callee in served)
+        return end if waiting > max(slots, MIN_WAITING_CALLS) else None
+
+
+# Set in the calls of a remote function. Jobs have no backpressure.
+current_backpressure: ContextVar[Backpressure | None] = ContextVar("backpressure", default=None)

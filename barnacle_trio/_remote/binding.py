@@ -1,0 +1,159 @@
+"""Binds the arguments of a caller's version of a function to the parameters of a worker's version.
+
+Both sides apply the same rules: the caller to choose a worker, and the worker to run the call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, TypeAlias
+
+from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._formatting import shorten
+from barnacle_trio._jobs.routing import Fit
+from .declaration import POSITIONAL_ONLY, VAR_POSITIONAL, Declaration, Parameter, read_declaration
+from .protocol import ARGS, KWARGS, named_items
+
+# The number of a call's positional arguments, followed by the names of its keywords.
+Shape: TypeAlias = tuple[Any, ...]
+
+MAX_CACHED_SHAPES = 64  # For each worker of a function.
+
+
+class Binding(NamedTuple):
+    """Where the positional arguments of a call go."""
+
+    targets: list[Parameter]  # The worker's parameter for each argument.
+    kept: int  # This many of the worker's parameters get their argument by position.
+    has_rename: bool  # Whether an argument goes to a parameter with another name.
+
+
+def bind(caller: Declaration, worker: Declaration, count: int, keywords: list[str]) -> Binding:
+    """Bind ``count`` positional arguments, and the keywords.
+
+    Raises:
+      TypeError: the arguments do not match the worker's parameters.
+      ConversionError: the worker certainly refuses the value of an argument.
+    """
+    pairs = [_bind_positional(caller, worker, index) for index in range(count)]
+    targets = [target for _source, target in pairs]
+    has_rename = any(source.name != target.name for source, target in pairs)
+
+    given = {target.name for target in targets if target.kind is not VAR_POSITIONAL}
+    kept = next(
+        (index for index, p in enumerate(worker.positional) if p.name not in given),
+        len(worker.positional),
+    )
+    if kept < len(worker.positional):
+        skipped = worker.positional[kept:]
+        has_extras = any(target.kind is VAR_POSITIONAL for target in targets)
+        if has_extras or any(p.kind is POSITIONAL_ONLY and p.name in given for p in skipped):
+            raise TypeError(f"missing the positional argument {shorten(skipped[0].name)}")
+
+    for name in keywords:
+        source, target = caller.for_keyword(name), worker.for_keyword(name)
+        if source is None or target is None:
+            raise TypeError(f"unexpected keyword argument {shorten(name)}")
+        if target is worker.named.get(name):
+            if name in given:
+                raise TypeError(f"multiple values for the argument {shorten(name)}")
+            given.add(name)
+        pairs.append((source, target))
+
+    for parameter in worker.parameters:
+        if parameter.is_required and parameter.name not in given:
+            raise TypeError(f"missing the argument {shorten(parameter.name)}")
+    for source, target in pairs:
+        if not source.values.may_reach(target.values):
+            raise ConversionError(f"the argument {shorten(source.name)} has a different type")
+    return Binding(targets, kept, has_rename)
+
+
+def _bind_positional(
+    caller: Declaration, worker: Declaration, index: int
+) -> tuple[Parameter, Parameter]:
+    """Return the caller's and the worker's parameter for a positional argument."""
+    source = caller.at_position(index)
+    if source is None:
+        raise TypeError("too many positional arguments")
+
+    if source.kind is not VAR_POSITIONAL:
+        if source.name in worker.named:
+            return source, worker.named[source.name]
+    elif worker.var_positional is not None and worker.var_positional.name == source.name:
+        return source, worker.var_positional
+
+    # The parameter may have been renamed. One that the caller knows has a different meaning.
+    target = worker.at_position(index)
+    if target is None or (target.kind is not VAR_POSITIONAL and target.name in caller.named):
+        raise TypeError(f"no parameter for the argument {shorten(source.name)}")
+    return source, target
+
+
+def fit_test(caller: Declaration, worker: Declaration) -> Callable[[Any], Fit] | None:
+    """Return a function that rates a worker for a `Shape`, or None if it fits all calls."""
+    if not _needs_binding(caller, worker) and worker.result.may_reach(caller.result):
+        return None
+
+    is_same_module = worker.module == caller.module != "__main__"
+
+    @lru_cache(maxsize=MAX_CACHED_SHAPES)
+    def rate(shape: Shape) -> Fit:
+        if not worker.result.may_reach(caller.result):
+            return Fit.NONE
+
+        count, *keywords = shape
+        try:
+            binding = bind(caller, worker, count, keywords)
+        except (TypeError, ConversionError):
+            return Fit.NONE
+        return Fit.STANDBY if binding.has_rename and not is_same_module else Fit.GOOD
+
+    return rate
+
+
+def _needs_binding(caller: Declaration, worker: Declaration) -> bool:
+    return caller.parameters != worker.parameters and not (caller.is_generic or worker.is_generic)
+
+
+class Binder:
+    """Rewrites the requests of callers whose declaration differs from the served one."""
+
+    def __init__(self, declaration: Declaration) -> None:
+        self.declaration = declaration
+        self.term = declaration.term
+
+    def adapter_for(self, caller_term: Any) -> Callable[[Any], Any] | None:
+        caller = read_declaration(caller_term)
+        if caller is None or not _needs_binding(caller, self.declaration):
+            return None
+        return partial(self._rebind, caller)
+
+    def _rebind(self, caller: Declaration, request: Any) -> Any:
+        if type(request) is not dict:
+            return request  # `Signature.load_request` reports malformed requests.
+        terms = request.get(ARGS, [])
+        keywords = named_items(request.get(KWARGS, {}))
+        if type(terms) is not list or keywords is None:
+            return request
+
+        worker = self.declaration
+        try:
+            binding = bind(caller, worker, len(terms), list(keywords))
+        except (TypeError, ConversionError) as error:
+            # `Signature.load_request` raises it, so that the call fails like any other.
+            problem = f"{error}; the worker serves {worker}, but the caller has {caller}"
+            return {**request, ARGS: type(error)(problem)}
+
+        by_name = {}
+        extras = []
+        for target, term in zip(binding.targets, terms, strict=True):
+            if target.kind is VAR_POSITIONAL:
+                extras.append(term)
+            else:
+                by_name[target.name] = term
+
+        args = [by_name.pop(p.name) for p in worker.positional[: binding.kept]]
+        kwargs = {name.encode(): term for name, term in (keywords | by_name).items()}
+        return {**request, ARGS: args + extras, KWARGS: kwargs}

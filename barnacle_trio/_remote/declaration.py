@@ -1,0 +1,185 @@
+"""`Declaration`: what a caller and a worker tell each other about their versions of a function."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import Any, NamedTuple, TypeAlias
+
+from barnacle_trio._conversion.api import Style, term_kinds
+from barnacle_trio._errors import printable
+from barnacle_trio.etf import Atom, DecodeError, Limits, decode, encode
+from .signature import Signature
+
+# A larger declaration is neither sent nor read. Every node accepts a message of this size.
+MAX_DECLARATION_BYTES = 16 * 1024
+MAX_TEXT_CHARS = 500
+
+POSITIONAL_ONLY = Atom("positional_only")
+POSITIONAL_OR_KEYWORD = Atom("positional_or_keyword")
+VAR_POSITIONAL = Atom("var_positional")
+KEYWORD_ONLY = Atom("keyword_only")
+VAR_KEYWORD = Atom("var_keyword")
+_PARAMETER_KINDS = (
+    POSITIONAL_ONLY,
+    POSITIONAL_OR_KEYWORD,
+    VAR_POSITIONAL,
+    KEYWORD_ONLY,
+    VAR_KEYWORD,
+)
+
+_MODULE = Atom("module")
+_TEXT = Atom("text")
+_PARAMETERS = Atom("parameters")
+_RESULT = Atom("result")
+
+TermKinds: TypeAlias = frozenset[str] | None  # None stands for all kinds.
+
+
+class ValueKinds(NamedTuple):
+    """The outermost kinds of term that an annotation may send, and those that it may accept."""
+
+    sent: TermKinds
+    accepted: TermKinds
+
+    def may_reach(self, receiver: ValueKinds) -> bool:
+        """Return False if ``receiver`` certainly refuses every value with this annotation."""
+        if not self.sent or receiver.accepted is None:
+            return True
+        return not self.sent.isdisjoint(receiver.accepted)
+
+
+class Parameter(NamedTuple):
+    name: str
+    kind: Atom  # The kinds of `inspect.Parameter`.
+    is_required: bool
+    values: ValueKinds
+
+
+@dataclass(frozen=True)
+class Declaration:
+    """The parameters and the result of one version of a function.
+
+    ``text`` is the human-readable signature. It has no default values, which could be secrets.
+    """
+
+    module: str
+    text: str
+    parameters: tuple[Parameter, ...]
+    result: ValueKinds
+
+    def __str__(self) -> str:
+        return f"{self.module}.{self.text}"
+
+    @cached_property
+    def names(self) -> tuple[str, ...]:
+        return tuple(parameter.name for parameter in self.parameters)
+
+    @cached_property
+    def named(self) -> dict[str, Parameter]:
+        """The parameters other than ``*args`` and ``**kwargs``, by name."""
+        return {p.name: p for p in self.parameters if p.kind not in (VAR_POSITIONAL, VAR_KEYWORD)}
+
+    @cached_property
+    def positional(self) -> list[Parameter]:
+        return [p for p in self.parameters if p.kind in (POSITIONAL_ONLY, POSITIONAL_OR_KEYWORD)]
+
+    @cached_property
+    def var_positional(self) -> Parameter | None:
+        return next((p for p in self.parameters if p.kind is VAR_POSITIONAL), None)
+
+    @property
+    def is_generic(self) -> bool:
+        """Whether the signature is ``(*args, **kwargs)``, which says nothing about the function."""
+        return [p.kind for p in self.parameters] == [VAR_POSITIONAL, VAR_KEYWORD]
+
+    def at_position(self, index: int) -> Parameter | None:
+        """Return the parameter that takes the positional argument with this index."""
+        return self.positional[index] if index < len(self.positional) else self.var_positional
+
+    def for_keyword(self, name: str) -> Parameter | None:
+        """Return the parameter that takes a keyword argument."""
+        parameter = self.named.get(name)
+        if parameter is not None and parameter.kind is not POSITIONAL_ONLY:
+            return parameter
+        return next((p for p in self.parameters if p.kind is VAR_KEYWORD), None)
+
+    @cached_property
+    def encoded(self) -> bytes:
+        """The declaration as it travels. Equal declarations have equal bytes."""
+        parameters = [
+            (p.name, p.kind, p.is_required, _dump_kinds(p.values)) for p in self.parameters
+        ]
+        result = _dump_kinds(self.result)
+        return encode(
+            {_MODULE: self.module, _TEXT: self.text, _PARAMETERS: parameters, _RESULT: result}
+        )
+
+    @property
+    def term(self) -> bytes | None:
+        """`encoded`, or None if the declaration is too large to be sent."""
+        return self.encoded if len(self.encoded) <= MAX_DECLARATION_BYTES else None
+
+
+def declare(signature: Signature, module: str, style: Style) -> Declaration:
+    """Return the declaration of a local function."""
+    parameters = tuple(
+        Parameter(
+            p.name,
+            Atom(p.kind.name.lower()),
+            p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD),
+            ValueKinds(*term_kinds(p.annotation, style)),
+        )
+        for p in signature.parameters
+    )
+    result = ValueKinds(*term_kinds(signature.result_annotation, style))
+    return Declaration(_shorten(module), _shorten(signature.text), parameters, result)
+
+
+def are_in_conflict(declarations: Iterable[Declaration]) -> bool:
+    """Return whether declarations differ so much that they may be of different functions."""
+    distinct = set(declarations)
+    names = {declaration.names for declaration in distinct}
+    modules = {declaration.module for declaration in distinct} - {"__main__"}
+    return len(names) > 1 or len(modules) > 1
+
+
+@lru_cache(maxsize=256)
+def _parse(encoded: bytes) -> Declaration:
+    term = decode(encoded, limits=Limits(max_bytes=MAX_DECLARATION_BYTES))
+    parameters = tuple(
+        Parameter(name.decode(), kind, is_required is True, _load_kinds(values))
+        for name, kind, is_required, values in term[_PARAMETERS]
+    )
+    if any(parameter.kind not in _PARAMETER_KINDS for parameter in parameters):
+        raise ValueError("unknown kind of parameter")
+
+    module = _shorten(term[_MODULE].decode())
+    text = _shorten(term[_TEXT].decode())
+    return Declaration(module, text, parameters, _load_kinds(term[_RESULT]))
+
+
+def read_declaration(term: Any) -> Declaration | None:
+    """Return a peer's declaration, or None if it has sent none that this version can read."""
+    if type(term) is not bytes or len(term) > MAX_DECLARATION_BYTES:
+        return None
+    try:
+        return _parse(term)
+    except (AttributeError, DecodeError, LookupError, TypeError, ValueError):
+        return None
+
+
+def _dump_kinds(values: ValueKinds) -> tuple[Any, ...]:
+    return tuple(None if kinds is None else sorted(kinds) for kinds in values)
+
+
+def _load_kinds(term: Any) -> ValueKinds:
+    return ValueKinds(
+        *(None if kinds is None else frozenset(map(bytes.decode, kinds)) for kinds in term)
+    )
+
+
+def _shorten(text: str) -> str:
+    text = printable(text)
+    return text if len(text) <= MAX_TEXT_CHARS else text[: MAX_TEXT_CHARS - 3] + "..."

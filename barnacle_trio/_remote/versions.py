@@ -1,0 +1,100 @@
+"""Keeps track of the versions of each function that the connected workers have declared."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._jobs.protocol import SCOPE, queue_group
+from barnacle_trio._jobs.routing import Fit
+from barnacle_trio.distribution._processes.groups import Groups
+from barnacle_trio.etf import Pid
+from .binding import fit_test
+from .declaration import Declaration, are_in_conflict, read_declaration
+from .function import Definition
+from .protocol import NAME_PREFIX, STREAM_JOB_PREFIX
+
+logger = logging.getLogger("barnacle_trio.messages")
+
+MAX_LISTED_VERSIONS = 3
+
+
+class Versions:
+    """The declarations that this node has received, by the name of their function."""
+
+    def __init__(self, groups: Groups) -> None:
+        self._groups = groups
+        self._declared: dict[str, dict[Pid, Declaration]] = {}
+        self._warned: set[str] = set()
+
+    def record(self, definition: Definition, worker: Pid, declaration: Declaration) -> None:
+        """Store a worker's declaration. Warn once if workers have different functions."""
+        declared = self._of_connected_workers(definition)
+        declared[worker] = declaration
+        self._declared[definition.name] = declared
+
+        if definition.name not in self._warned and are_in_conflict(declared.values()):
+            self._warned.add(definition.name)
+            logger.warning(
+                "the workers of %s() have different declarations: %s. That is expected during a "
+                "deployment. If these are different functions, rename one with @remote(name=...)",
+                definition.label,
+                _list_versions(declared),
+            )
+
+    def describe_difference(self, definition: Definition, node: str | None) -> str:
+        """Return the end of an error message if ``node``, or any node, has another version."""
+        different = {
+            worker: declaration
+            for worker, declaration in self._of_connected_workers(definition).items()
+            if declaration != definition.declaration and node in (None, worker.node.name)
+        }
+        if not different:
+            return ""
+        return f"; {_list_versions(different)}, but the caller has {definition.declaration}"
+
+    def explain(self, error: ConversionError, definition: Definition, node: str | None) -> None:
+        """Raise a new error for an unreadable result, if its worker has another version."""
+        if difference := self.describe_difference(definition, node):
+            raise ConversionError(f"{error}{difference}") from error.__cause__
+
+    def _of_connected_workers(self, definition: Definition) -> dict[Pid, Declaration]:
+        scope = self._groups.scope(SCOPE)
+        connected = {
+            worker
+            for prefix in (NAME_PREFIX, STREAM_JOB_PREFIX)
+            for worker in scope.members(queue_group(prefix + definition.name))
+        }
+        declared = self._declared.get(definition.name, {})
+        return {worker: declared[worker] for worker in declared if worker in connected}
+
+
+class CallerDeclaration:
+    """The `SubmittedDeclaration` of a remote function."""
+
+    def __init__(self, definition: Definition, versions: Versions) -> None:
+        self._definition = definition
+        self._versions = versions
+        self.term = definition.declaration.term
+
+        # The function may have become a generator, or the other way round.
+        other_prefix = NAME_PREFIX if definition.signature.is_stream else STREAM_JOB_PREFIX
+        self.related_name = other_prefix + definition.name
+
+    def compare(self, worker: Pid, worker_term: Any) -> Callable[[Any], Fit] | None:
+        declaration = read_declaration(worker_term)
+        if declaration is None:
+            return None
+
+        self._versions.record(self._definition, worker, declaration)
+        return fit_test(self._definition.declaration, declaration)
+
+
+def _list_versions(declared: dict[Pid, Declaration]) -> str:
+    nodes = {declaration: worker.node.name for worker, declaration in declared.items()}
+    versions = [f"{node} serves {declaration}" for declaration, node in nodes.items()]
+    if len(versions) > MAX_LISTED_VERSIONS:
+        versions[MAX_LISTED_VERSIONS:] = ["..."]
+    return ", ".join(versions)

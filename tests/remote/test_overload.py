@@ -1,0 +1,256 @@
+"""More calls than the workers can run: who gets the slots, load shedding, and backpressure."""
+
+import math
+import random
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+import trio
+
+from barnacle_trio import JobTimeoutError, Overloaded, ProcessDown, current_node, remote
+from barnacle_trio._jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALLS
+from barnacle_trio.testing import open_memory_nodes
+from tests.remote.shop import CALLER, ONE, TWO, open_cluster
+from tests.remote.test_versions import open_versions
+
+RUN_TIME = 0.1
+
+
+@pytest.fixture
+def started():
+    return []
+
+
+@pytest.fixture
+def work(started):
+    @remote(max_concurrent=1)
+    async def work(label: int | str, seconds: float = RUN_TIME) -> int | str:
+        started.append(label)
+        with trio.CancelScope(shield=True):  # Like a plain function.
+            await trio.sleep(seconds)
+        return label
+
+    return work
+
+
+@pytest.mark.parametrize("load", [1.5, 10])
+async def test_one_caller_keeps_the_capacity(autojump_clock, work, load):
+    rng = random.Random(1)
+    finished_at = []
+
+    async def call():
+        with suppress(TimeoutError):
+            await caller.run(work.options(timeout=1), 0)
+            finished_at.append(trio.current_time() - start)
+
+    async with open_cluster(work) as (caller, _), trio.open_nursery() as nursery:
+        start = trio.current_time()
+        while trio.current_time() < start + 10:
+            nursery.start_soon(call)
+            await trio.sleep(rng.expovariate(load / RUN_TIME))
+
+    assert sum(5 < time <= 10 for time in finished_at) >= 0.95 * 5 / RUN_TIME
+
+
+async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock, work):
+    rng = random.Random(1)
+    successes = Counter()
+
+    async def call_repeatedly(node):
+        await node.connect(ONE)
+        await trio.sleep(rng.random() / 2)
+        while True:
+            with suppress(TimeoutError):
+                await node.run(work.options(timeout=0.5), 0)
+                successes[node.name] += 1
+
+    names = [f"web{number}@h" for number in range(20)]
+    async with open_memory_nodes(ONE, *names) as (worker, *callers), trio.open_nursery() as nursery:
+        await nursery.start(worker.serve, work)
+        for node in callers:
+            nursery.start_soon(call_repeatedly, node)
+        await trio.sleep(2)
+        successes.clear()
+        await trio.sleep(10)
+        nursery.cancel_scope.cancel()
+
+    assert successes.total() >= 0.95 * 10 / RUN_TIME
+    assert len(successes) == len(names)
+
+
+async def submit_in_order(caller, work, timeouts):
+    """Queue one call for each timeout, behind a call that teaches the worker a run time of 1 s."""
+
+    async def call(label, timeout):
+        with suppress(TimeoutError):
+            await caller.run(work.options(timeout=timeout), label, 1 if label == "first" else 0)
+
+    async with trio.open_nursery() as nursery:
+        for label, timeout in {"first": math.inf, **timeouts}.items():
+            nursery.start_soon(call, label, timeout)
+            await trio.sleep(0.01)
+
+
+async def test_only_calls_that_are_short_of_time_are_passed_over(autojump_clock, work, started):
+    timeouts = {"a": 2, "b": math.inf, "c": 2.5, "d": 60, "e": math.inf, "f": 1.5}
+    async with open_cluster(work) as (caller, _):
+        await submit_in_order(caller, work, timeouts)
+    assert started == ["first", "b", "d", "e", "c", "a", "f"]
+
+
+async def test_run_many_keeps_its_order(autojump_clock, work, started):
+    async with (
+        open_cluster(work) as (caller, _),
+        caller.run_many(work.options(timeout=1.5 * RUN_TIME), range(20)) as done,
+    ):
+        assert [job.result async for job in done] == started == list(range(20))
+
+
+async def test_start_timeout_sheds_a_waiting_call(autojump_clock, work, started):
+    async with open_cluster(work) as (caller, _), trio.open_nursery() as nursery:
+        nursery.start_soon(caller.run, work.options(start_timeout=0.5), "taken", 2)
+        await trio.sleep(0.1)
+
+        start = trio.current_time()
+        with pytest.raises(Overloaded, match=r"no worker has started work\(\) within 0.5 s$"):
+            await caller.run(work.options(start_timeout=0.5, timeout=9), "shed")
+        assert trio.current_time() - start == pytest.approx(0.5)
+        await trio.sleep(10)
+
+    assert started == ["taken"]
+    assert issubclass(Overloaded, TimeoutError)
+
+
+async def test_start_timeout_explains_a_missing_worker(autojump_clock, work):
+    async with open_versions(work) as (caller, (worker,), network):
+        await caller.disconnect(worker.name)
+        with pytest.raises(Overloaded, match="no connected node serves it"):
+            await caller.run(work.options(start_timeout=0.5), 0)
+
+        network.cut(CALLER, worker.name)
+        with pytest.raises(Overloaded, match="w0@h is not connected"):
+            await caller.run(work.options(start_timeout=0.5, node=worker.name), 0)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_call_that_a_worker_holds_is_shed_only_if_returned(
+    autojump_clock, work, started, is_busy
+):
+    async def heal():
+        await trio.sleep(2)
+        network.heal(CALLER, worker.name)
+
+    async with open_versions(work) as (caller, (worker,), network), trio.open_nursery() as nursery:
+        await caller.run(work, "first")
+        if is_busy:
+            nursery.start_soon(worker.run, work, "local", 3)
+        network.cut(CALLER, worker.name)
+        nursery.start_soon(heal)
+
+        start = trio.current_time()
+        with suppress(Overloaded):
+            await caller.run(work.options(start_timeout=0.5), "offered")
+        assert 1.9 < trio.current_time() - start < 2.9
+        await trio.sleep(5)
+
+    assert ("offered" in started) is not is_busy
+
+
+@pytest.mark.parametrize(("retries", "error"), [(0, ProcessDown), (1, JobTimeoutError)])
+async def test_lost_call_is_never_shed(autojump_clock, work, retries, error):
+    async def disconnect():
+        await trio.sleep(0.1)
+        await worker.disconnect(CALLER)
+
+    async with open_cluster(work) as (caller, worker), trio.open_nursery() as nursery:
+        nursery.start_soon(disconnect)
+        with pytest.raises(error) as caught:
+            await caller.run(work.options(start_timeout=0.5, timeout=9, retries=retries), 0, 1)
+    assert not isinstance(caught.value, Overloaded)
+
+
+async def test_run_many_sheds_only_behind_other_callers(autojump_clock, work, started):
+    async def outcomes():
+        async with caller.run_many(work.options(start_timeout=RUN_TIME / 2), range(5)) as done:
+            return {type(job._error) async for job in done}
+
+    async with open_cluster(work) as (caller, worker), trio.open_nursery() as nursery:
+        assert await outcomes() == {type(None)}
+
+        started.clear()
+        nursery.start_soon(worker.run, work, "local", 5)
+        await trio.sleep(0.01)
+        assert await outcomes() == {Overloaded}
+    assert started == ["local"]
+
+
+def test_start_timeout_is_validated(work):
+    with pytest.raises(ValueError, match="start_timeout"):
+        work.options(start_timeout=0)
+
+
+@remote(max_concurrent=2)
+async def outer(label: int) -> int:
+    raise NotImplementedError
+
+
+async def run_nested(work, calls, *, seconds, until, model_serves=True):
+    """Call `outer`, which calls ``work`` on another node. Return how many calls were open."""
+    counts = [0]
+
+    async def call_work(label):
+        counts.append(counts[-1] + 1)
+        await current_node().run(work, label, seconds)
+        counts.append(counts[-1] - 1)
+        return label
+
+    async with (
+        open_cluster(outer.implement(call_work)) as (caller, _),
+        trio.open_nursery() as nursery,
+    ):
+        if model_serves:
+            await nursery.start(caller.serve, work)
+        for label in range(calls):
+            nursery.start_soon(caller.run, outer, label)
+        await trio.sleep(until)
+        seen = counts.copy()
+        nursery.cancel_scope.cancel()
+    return seen
+
+
+async def test_backpressure_passes_through_nested_calls(autojump_clock, work, started):
+    counts = await run_nested(work, 100, seconds=RUN_TIME, until=100 * RUN_TIME + 0.05)
+
+    assert counts[-1] == 0
+    assert len(started) == 100
+    assert MIN_WAITING_CALLS < max(counts) <= MIN_WAITING_CALLS + 4
+
+
+async def test_paused_function_admits_one_call_a_second(autojump_clock, work):
+    before = max(await run_nested(work, 100, seconds=60, until=MAX_PAUSE_SECONDS / 2))
+    later = max(await run_nested(work, 100, seconds=60, until=5.5 * MAX_PAUSE_SECONDS))
+    assert later == before + 5
+
+
+async def test_calls_without_any_worker_cause_no_backpressure(autojump_clock, work):
+    assert max(await run_nested(work, 50, seconds=0, until=0.5, model_serves=False)) == 50
+
+
+async def test_drain_of_a_function_with_slower_nested_calls_loses_none(autojump_clock, work):
+    async def call_work(label):
+        return await current_node().run(work, label)
+
+    async def drain():
+        await trio.sleep(1)
+        await one.drain(grace=5)
+
+    async with (
+        open_cluster(outer.implement(call_work), workers=(ONE, TWO)) as (caller, one, _),
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(caller.serve, work)
+        nursery.start_soon(drain)
+        async with caller.run_many(outer, range(200)) as done:
+            assert sorted([job.result async for job in done]) == list(range(200))
+        nursery.cancel_scope.cancel()
