@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache
@@ -120,15 +121,16 @@ def _validators(member: Any, metadata: Sequence[Any]) -> Iterator[Callable[[Any]
 
 def _validator(member: Any, constraint: Any) -> Callable[[Any], Any]:
     """Return a function that returns the validated value, or raises pydantic's error."""
-    from pydantic import TypeAdapter, ValidationError
+    from pydantic import AfterValidator, TypeAdapter, ValidationError
 
     base: Any = member if member in _SCALARS or is_url(member) else Any
     annotation: Any = constraint if is_pydantic_marker(constraint) else Annotated[base, constraint]
     validate_python = TypeAdapter(annotation).validate_python
+    may_mutate = base is Any and isinstance(constraint, AfterValidator)  # It may sort a list, say.
 
     def validate(value: Any) -> Any:
         try:
-            return validate_python(value)
+            return validate_python(deepcopy(value) if may_mutate else value)
         except (ValidationError, RecursionError):
             raise
         except Exception as error:  # For example, `Gt(0)` for a string.

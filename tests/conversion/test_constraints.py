@@ -73,6 +73,12 @@ def test_both_sides_check(annotation, plain, good, bad, style, caplog):
     assert not caplog.messages
 
 
+def test_validator_cannot_change_the_value_in_place():
+    numbers = [2, 1]
+    assert round_trip(numbers, Annotated[list[int], AfterValidator(list.sort)]) == [2, 1]
+    assert numbers == [2, 1]
+
+
 def test_finite_float():
     assert_arrives(1.0, pydantic.FiniteFloat)
     assert "finite number" in dump_error(float("inf"), pydantic.FiniteFloat)
