@@ -38,19 +38,24 @@ class Converter:
     If `within_limits` calls ``dump``, it can also raise `EncodeError`.
     """
 
-    __slots__ = ("_dump", "_load")
+    __slots__ = ("_dump", "_load", "_unchanged")
 
     def __init__(self, conversion: Conversion) -> None:
         self._dump = conversion.dump
         self._load = conversion.load
+        self._unchanged = conversion.unchanged
 
     def dump(self, value: Any) -> Any:
+        if type(value) is self._unchanged:
+            return value
         try:
             return self._dump(value)
         except RecursionError:
             raise ConversionError(_TOO_DEEP) from None
 
     def load(self, term: Any) -> Any:
+        if type(term) is self._unchanged:
+            return term
         try:
             return self._load(term)
         except RecursionError:

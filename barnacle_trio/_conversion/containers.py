@@ -153,10 +153,11 @@ def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) ->
     cls, name = class_of(annotation), name_of(annotation)
 
     def dump(value: Any) -> list[Any]:
-        return convert_items(item.dump, counted(_require(cls, value)))
+        items: Any = value if type(value) is cls else _require(cls, value)
+        return convert_items(item.dump, counted(items))
 
     def load(term: Any) -> Any:
-        if type(term) not in (list, arrives_as):
+        if type(term) is not list and type(term) is not arrives_as:
             raise mismatch(name, term)
         items = convert_items(item.load, term)
         return items if arrives_as is list else arrives_as(items)
