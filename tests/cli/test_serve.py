@@ -228,11 +228,11 @@ async def test_environment_sets_name_and_strategy():
 
 
 @pytest.mark.slow
-async def test_only_a_worker_with_a_strategy_warns_that_it_is_alone(tmp_path, port):
-    (nobody := tmp_path / "nodes").touch()
+async def test_only_a_worker_with_a_strategy_warns_that_it_is_alone(port):
+    name = unique("lonely")
     async with (
         serving(MODULE, "--fixed-port", port) as single,
-        serving(MODULE, "--strategy", f"node-file:{nobody}") as lonely,
+        serving(MODULE, "--name", name, "--strategy", f"epmd:{name}") as lonely,
     ):
         await lonely.wait(lambda: "is alone" in lonely.err)
         assert (await single.end()).err == ""
