@@ -30,7 +30,7 @@ def one_line(value: object, limit: int = 200) -> str:
     return line if max(len(text), len(line)) <= limit else f"{line[:limit]}..."
 
 
-def cut_middle(text: str, limit: int) -> str:
+def cut_middle(text: str, limit: int = 200) -> str:
     """Cut the middle out of a long message, because its end often says what to do."""
     if len(text) <= limit:
         return text

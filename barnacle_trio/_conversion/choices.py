@@ -7,9 +7,10 @@ from types import NoneType
 from typing import Any, get_args
 
 from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._formatting import cut_middle
 from barnacle_trio.etf import Atom
 from .base import Conversion, Resolver, Shape, decoded_atom, shape_of
-from .errors import mismatch, shorten
+from .errors import mismatch
 from .hints import name_of
 from .scalars import from_numpy_scalar
 from .subclasses import as_exactly, built_in_base
@@ -30,7 +31,7 @@ def enum_conversion(cls: type[Enum], _resolver: Resolver) -> Conversion:
                 "rename one of them"
             )
     terms = {member.name: decoded_atom(member.name.lower()) for member in cls}
-    choices = shorten(", ".join(name.lower() for name in terms))
+    choices = cut_middle(", ".join(name.lower() for name in terms))
     value_classes = {type(member.value) for member in cls}
 
     def dump(value: Any) -> Any:

@@ -13,11 +13,11 @@ from typing import Any, Self
 from uuid import UUID
 
 from barnacle_trio._errors import BarnacleError
+from barnacle_trio._formatting import cut_middle
 from barnacle_trio.etf import Atom, Map
 
 MAX_SHOWN_CHARACTERS = 40
 MAX_SHOWN_INTEGER_BITS = 128
-MAX_MESSAGE_PART_CHARACTERS = 200
 MAX_SEARCHED_CHARACTERS = 1_000
 MAX_SEARCHED_VALUES = 10_000
 
@@ -52,7 +52,7 @@ class ConversionError(BarnacleError, ValueError):
         self._problem = f"{self._problem} ({advice})"
 
     def __str__(self) -> str:
-        position = shorten(self._position.removeprefix("."))
+        position = cut_middle(self._position.removeprefix("."))
         return f"{position}: {self._problem}" if position else self._problem
 
 
@@ -83,7 +83,7 @@ def call_user_code(name: str, function: Callable[..., Any], /, *args: Any) -> An
 
 def rejected(name: str, error: Exception, inputs: object) -> ConversionError:
     """Return the error for an exception that creating an instance of ``name`` raised."""
-    message = shorten(_hide_inputs(str(error), inputs))
+    message = cut_middle(_hide_inputs(str(error), inputs))
     return ConversionError(f"invalid {name}: {type(error).__name__}: {message}")
 
 
@@ -93,7 +93,7 @@ def rejected_by_pydantic(name: str, error: Any) -> ConversionError:
     message = first["msg"]
     if first["type"] in ("value_error", "assertion_error") or "url" not in first:
         message = _hide_inputs(message, first["input"])  # A validator has written it.
-    problem = ConversionError(f"invalid {name}: {shorten(message)}")
+    problem = ConversionError(f"invalid {name}: {cut_middle(message)}")
     for part in reversed(first["loc"]):
         if isinstance(part, str) and part.isidentifier():
             problem.within(part)
@@ -140,10 +140,6 @@ def _parts_of(value: object) -> Iterable[object]:
     return value.values() if isinstance(value, dict) else getattr(value, "__dict__", {}).values()
 
 
-def shorten(text: str, limit: int = MAX_MESSAGE_PART_CHARACTERS) -> str:
-    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"
-
-
 def quote(key: object) -> str:
     """Show a key, an index or a tag, which is a part of a position or of a type."""
     if type(key) is bytes:
@@ -153,7 +149,7 @@ def quote(key: object) -> str:
     if type(key) is str and len(key) <= MAX_SHOWN_CHARACTERS:  # A longer one may be a token.
         return json.dumps(key, ensure_ascii=False).encode(errors="backslashreplace").decode()
     if type(key) is Atom:
-        return f"Atom({shorten(key.name, MAX_SHOWN_CHARACTERS)!r})"
+        return f"Atom({cut_middle(key.name, MAX_SHOWN_CHARACTERS)!r})"
     if type(key) in (bool, float) or (
         type(key) is int and key.bit_length() <= MAX_SHOWN_INTEGER_BITS
     ):

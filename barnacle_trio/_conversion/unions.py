@@ -9,9 +9,10 @@ from types import NoneType
 from typing import Any, Literal, get_args, get_origin
 
 from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._formatting import cut_middle
 from barnacle_trio.etf import Atom
 from .base import MISSING, STRUCT, Conversion, Resolver, Shape, decoded_atom, is_map, shape_of
-from .errors import ConversionError, mismatch, quote, shorten
+from .errors import ConversionError, mismatch, quote
 from .hints import is_subclass, name_of, union_members
 from .records import get_by_text_key
 from .scalars import from_numpy_scalar
@@ -186,7 +187,7 @@ class _Union:
     def _wrong_tag(self, tag: Any) -> ConversionError:
         if tag is MISSING:
             return ConversionError(f"this field of {self._name} is missing")
-        tags = shorten(", ".join(sorted(quote(shape[-1]) for shape in self._by_tag)))
+        tags = cut_middle(", ".join(sorted(quote(shape[-1]) for shape in self._by_tag)))
         return mismatch(f"one of {tags}", tag)
 
 

@@ -16,9 +16,10 @@ from barnacle_trio._errors import (
     PeerUnreachable,
     exception_chain,
 )
+from barnacle_trio._formatting import one_line
 from barnacle_trio._jobs.job import Overloaded
 from barnacle_trio._names import NodeName
-from barnacle_trio._status.conditions import describe_loss, describe_peer_error, one_line
+from barnacle_trio._status.conditions import describe_loss, describe_peer_error
 from barnacle_trio._util.sockets import is_local
 
 if TYPE_CHECKING:
@@ -189,7 +190,9 @@ class Reachability:
 
 def _lacks_port_mapper(error: Exception | None) -> bool:
     """Return whether a host was reached, but nothing listens on the port of its port mapper."""
-    return "no port mapper answers" in str(error) and _is_connection_refused(error)
+    causes = list(exception_chain(error))
+    is_port_mapper = any(getattr(cause, "no_port_mapper", False) for cause in causes)
+    return is_port_mapper and any(isinstance(cause, ConnectionRefusedError) for cause in causes)
 
 
 def _listens_elsewhere(name: str, peer: PeerStatus) -> bool:
