@@ -222,6 +222,9 @@ async def test_function_name_cannot_forge_a_log_line(autojump_clock, caplog):
     async def prices() -> AsyncIterator[int]:
         yield "no int"
 
+    @remote(name=f"{name} missing")
+    async def missing() -> None: ...
+
     caplog.set_level("DEBUG")
     async with open_cluster(price, prices) as (caller, _):
         for attempt in (
@@ -231,6 +234,8 @@ async def test_function_name_cannot_forge_a_log_line(autojump_clock, caplog):
             lambda: read(caller, prices),
             lambda: caller.run(prices),
             lambda: read(caller, price, 1),
+            lambda: caller.run(missing.options(timeout=10)),
+            lambda: caller.run(missing.options(node=ONE)),
         ):
             with pytest.raises(Exception, match=r"price\\nERROR forged") as caught:
                 await attempt()
