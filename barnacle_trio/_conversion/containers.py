@@ -153,11 +153,10 @@ def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) ->
     cls, name = class_of(annotation), name_of(annotation)
 
     def dump(value: Any) -> list[Any]:
-        items: Any = value if type(value) is cls else _require(cls, value)
-        return convert_items(item.dump, counted(items))
+        return convert_items(item.dump, counted(_require(cls, value)))
 
     def load(term: Any) -> Any:
-        if type(term) is not list and type(term) is not arrives_as:
+        if type(term) not in (list, arrives_as):
             raise mismatch(name, term)
         items = convert_items(item.load, term)
         return items if arrives_as is list else arrives_as(items)
