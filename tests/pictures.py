@@ -28,6 +28,8 @@ STEADY = (
     "stock@127.0.3.11",
 )
 CLUSTER = (SHOP, BILLING, MAIL, SEARCH, WEB, *STEADY)
+# More callers than the workers of `embed` can serve.
+CALLS = [("embed", "text", 30)] * 50 + [("quote", "fig", 30)]
 
 
 def run_cluster(stack):
@@ -38,11 +40,12 @@ def run_cluster(stack):
         settings = {"everybody": CLUSTER, "all_discover": True, "chats": True, **overrides}
         return stack.enter_context(run_nodes(*names, port=port, **settings))
 
-    run(*STEADY)
+    run(*STEADY[:2], serves=["embed", "tokens"])
+    run(*STEADY[2:], serves=["quote"])
     billing = run(BILLING)
     mail = run(MAIL)
     rest = run(SEARCH, WEB)
-    shop = run(SHOP, page={}, chats=False)
+    shop = run(SHOP, page={}, chats=False, calls=CALLS)
     time.sleep(60)
     mail.process.kill()
     time.sleep(12)
@@ -67,6 +70,7 @@ def take_screenshot(browser, url, name, width, height, scheme):
     page = context.new_page()
     page.goto(url)
     page.wait_for_selector("#rows tr")
+    page.wait_for_selector("#function-rows tr")
     page.wait_for_timeout(2500)  # Message rates need two samples.
     settings = {"format": "webp", "quality": 80}  # A fifth of the size of a PNG.
     picture = context.new_cdp_session(page).send("Page.captureScreenshot", settings)
@@ -82,7 +86,7 @@ def main(write):
     with ExitStack() as stack:
         shop = run_cluster(stack)
         browser = stack.enter_context(open_browser())
-        for name, width, height in (("page", 1280, 860), ("page-phone", 400, 800)):
+        for name, width, height in (("page", 1280, 1100), ("page-phone", 400, 800)):
             for scheme in ("light", "dark"):
                 path = take_screenshot(browser, shop.url, name, width, height, scheme)
                 write(f"{path.name}: {path.stat().st_size // 1024} KiB\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from barnacle_trio._errors import ProcessDown, copy_exception
@@ -70,12 +70,20 @@ class Dispatcher:
     """Queues the jobs of one submitter, and assigns them to workers.
 
     Call `dispatch` after calling any other method, and again at the deadline that it returns.
-    ``is_for_calls`` says that the jobs are the calls of a remote function.
+    ``is_for_calls`` says that the jobs are the calls of a remote function. ``on_job_end`` gets each
+    job that has ended or was dropped, and whether that happened while it was waiting.
     """
 
     def __init__(
-        self, output: DispatcherOutput, prober: Prober, *, is_nested: bool, is_for_calls: bool
+        self,
+        output: DispatcherOutput,
+        prober: Prober,
+        *,
+        is_nested: bool,
+        is_for_calls: bool,
+        on_job_end: Callable[[PendingJob, bool], None] = lambda _job, _was_waiting: None,
     ) -> None:
+        self._on_job_end = on_job_end
         self._output = output
         self._is_nested = is_nested
         self._is_for_calls = is_for_calls
@@ -112,8 +120,10 @@ class Dispatcher:
         if worker is not None:
             self._end_attempt(worker, job.attempt)
             self._cancel_attempt(worker, job.attempt)
+            self._on_job_end(job, False)
         elif self.backlog.remove(job):
             self.backlog.abandoned += 1
+            self._on_job_end(job, True)
 
     def cancel_all(self) -> list[PendingJob]:
         """Drop all jobs, and return them."""
@@ -169,6 +179,7 @@ class Dispatcher:
 
         if not worker.has_queue:
             self._plain_call_seconds.add(now - job.sent_at)
+        self._on_job_end(job, False)
         job.owner.job_done(job, Job(job.argument, value, None, worker.node), size)
 
     def failed(self, worker: WorkerLink, attempt: int, error: Exception, now: float) -> None:
@@ -439,10 +450,12 @@ class Dispatcher:
             self.backlog.add(job, first=True)
 
     def _give_up(self, job: PendingJob, worker: WorkerLink, error: Exception) -> None:
+        self._on_job_end(job, False)
         job.owner.job_done(job, Job(job.argument, error=error, node=worker.node), 0)
 
     def _abandon(self, job: PendingJob, error: Exception) -> None:
         self.backlog.abandoned += 1
+        self._on_job_end(job, True)
         job.owner.job_done(job, Job(job.argument, error=error), 0)
 
     def _time_out_attempts(self, now: float) -> None:

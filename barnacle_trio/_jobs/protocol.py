@@ -42,6 +42,7 @@ LEVEL = Atom("level")
 MAX_BYTES = Atom("max_bytes")
 TIME_LEFT = Atom("time_left")
 DECLARATION = Atom("declaration")
+ABANDONED = Atom("abandoned")
 ALONE = Atom("alone")
 FAILURE = Atom("failure")
 

@@ -196,6 +196,11 @@ class Scheduler:
         return self._slots * self._turn_size
 
     @property
+    def used_slots(self) -> int:
+        """The number of slots that run jobs, or are kept for jobs that have been granted."""
+        return self._used_slots
+
+    @property
     def turns_awaiting_jobs(self) -> int:
         """The number of turns whose grants are neither answered nor overdue."""
         return len(self._grant_deadlines)

@@ -39,7 +39,10 @@ class ServedDeclaration(Protocol):
 
 
 class Sessions:
-    """The sessions of one worker. ``cancel`` stops a job, whether it is queued or running."""
+    """The sessions of one worker. ``cancel`` stops a job, whether it is queued or running.
+
+    ``on_backlog`` is `WorkerObserver.backlog_reported`.
+    """
 
     def __init__(
         self,
@@ -48,7 +51,9 @@ class Sessions:
         limits: Limits,
         cancel: Callable[[JobRequest], None],
         declaration: ServedDeclaration | None,
+        on_backlog: Callable[[Pid, BacklogReport, int, float], None] | None,
     ) -> None:
+        self.on_backlog = on_backlog
         self.declaration = declaration
         self.endpoint = endpoint
         self.scheduler = scheduler
@@ -134,7 +139,10 @@ class SubmitterSession:
         self._max_result_bytes = max_bytes if type(max_bytes) is int else self._limits.max_bytes
         self._results: list[tuple[Any, ...]] = []  # Not sent yet.
         self._result_bytes = 0
-        self.backlog: BacklogReport | None = None  # Only Python callers of functions send one.
+
+        self.reserved_at = now  # Since when the reservation has waited for its next grant.
+        abandoned = options.get(protocol.ABANDONED)
+        self._abandoned = protocol.bounded(abandoned) if type(abandoned) is int else 0
 
         # Only a submitter with this option understands ``opened``, and the long form of ``grant``.
         self._has_declared = protocol.DECLARATION in options
@@ -151,14 +159,20 @@ class SubmitterSession:
         match command:
             case (protocol.RUN, int() | None as grant, list(entries), int(demand)):
                 self._handle_run(grant, entries)
+                self.reserved_at = now
                 self._scheduler.reserve(self.reservation, demand)
             case (protocol.RESERVE, int(demand)):
+                if not self.reservation.demand:
+                    self.reserved_at = now
                 self._scheduler.reserve(self.reservation, demand)
             case (protocol.CANCEL, int(key)) if key in self.requests:
                 self._sessions.cancel(self.requests.pop(key))
             case (protocol.BACKLOG, *_) if report := BacklogReport.from_command(command, now):
-                self.backlog = report
                 self._scheduler.set_deadline(self.reservation, report.deadline)
+                if self._sessions.on_backlog is not None:
+                    abandoned = max(0, report.abandoned - self._abandoned)
+                    self._sessions.on_backlog(self.pid, report, abandoned, now)
+                self._abandoned = report.abandoned
 
     def _handle_run(self, grant: int | None, entries: list[Any]) -> None:
         requests = [request for entry in entries if (request := self._accept(entry)) is not None]

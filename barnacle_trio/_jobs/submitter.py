@@ -101,6 +101,7 @@ class Submitter:
     If ``node`` is given, only the workers on that node get jobs. ``on_no_worker`` replaces the
     warning that jobs have waited for some seconds without any worker. If it returns an exception,
     those jobs fail with it. With a ``declaration``, the jobs are calls of a remote function.
+    ``on_wait`` learns when each job's wait began and ended, and whether the job was abandoned.
     """
 
     def __init__(
@@ -117,8 +118,10 @@ class Submitter:
         on_no_worker: Callable[[], Exception | None] | None = None,
         plain_workers: PlainWorkers | None = None,
         declaration: SubmittedDeclaration | None = None,
+        on_wait: Callable[[float, float, bool], None] | None = None,
     ) -> None:
         self._declaration = declaration
+        self._on_wait = on_wait
         self._node = node
         self._on_no_worker = on_no_worker or self._log_no_worker
         self._lifetime = trio.CancelScope()
@@ -137,7 +140,11 @@ class Submitter:
         self._limits = protocol.payload_limits(processes.signals.limits)
 
         self._dispatcher = Dispatcher(
-            self, prober, is_nested=level is not Level.TOP, is_for_calls=declaration is not None
+            self,
+            prober,
+            is_nested=level is not Level.TOP,
+            is_for_calls=declaration is not None,
+            on_job_end=self._on_job_end,
         )
         self._endpoint = Endpoint(processes, nursery, None)
         self._sessions: dict[WorkerLink, Reference] = {}  # The monitor on each worker in use.
@@ -307,6 +314,11 @@ class Submitter:
         self._endpoint.set_deadline(self._dispatcher.dispatch(now))
         self._update_counters()
 
+    def _on_job_end(self, job: PendingJob, was_waiting: bool) -> None:
+        if self._on_wait is not None:
+            until = trio.current_time() if was_waiting else job.sent_at
+            self._on_wait(job.queued_at, until, was_waiting)
+
     def _update_counters(self) -> None:
         counters = self._processes.jobs
 
@@ -464,6 +476,7 @@ class Submitter:
         options = {protocol.LEVEL: int(self._level), protocol.MAX_BYTES: self._limits.max_bytes}
         if self._declaration is not None:
             options[protocol.DECLARATION] = self._declaration.term
+            options[protocol.ABANDONED] = self._dispatcher.backlog.abandoned
         self._endpoint.send(pid, node, (protocol.OPEN, options))
 
     # -- workers that only answer plain calls -----------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -31,7 +31,7 @@ from . import protocol
 from .backpressure import Backpressure, current_backpressure
 from .endpoint import Endpoint
 from .plain_calls import PlainCalls
-from .protocol import BUSY, ERROR, LOST, OK, SCOPE
+from .protocol import BUSY, ERROR, LOST, OK, SCOPE, BacklogReport
 from .scheduler import Grant, JobRequest, Scheduler, Turn
 from .sessions import ServedDeclaration, Sessions, SubmitterSession
 from .turns import RunningTurn, encode_batch
@@ -48,6 +48,19 @@ RESTART_DELAY = 0.1
 MAX_SLOT_MEMBERSHIPS = MAX_MEMBERSHIPS // 2
 
 
+class WorkerObserver(Protocol):
+    """Keeps statistics about the worker of a remote function."""
+
+    def worker_started(self, worker: JobWorker) -> None:
+        """Called at the start, and after each restart."""
+
+    def job_ended(self, started_at: float, *, is_cancelled: bool, is_ok: bool) -> None:
+        """Count a job that has run."""
+
+    def backlog_reported(self, pid: Pid, report: BacklogReport, abandoned: int, now: float) -> None:
+        """Take a submitter's report. It has ``abandoned`` so many jobs since its last one."""
+
+
 class WorkerOptions(NamedTuple):
     """The validated arguments of `Node.serve_jobs`."""
 
@@ -57,6 +70,7 @@ class WorkerOptions(NamedTuple):
     batch: int
     takes_plain_calls: bool = True  # Whether it joins the group that gen_server callers use.
     declaration: ServedDeclaration | None = None  # Only a remote function has one.
+    observer: WorkerObserver | None = None
 
 
 def worker_options(
@@ -98,6 +112,8 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
     with executors.thread_for(printable(options.name), options.slots) as thread:
         while not processes.left:
             worker = JobWorker(options, processes, executors, nursery, thread)
+            if options.observer is not None:
+                options.observer.worker_started(worker)
             try:
                 await worker.run(groups, task_status)
             except NodeLeft:
@@ -173,11 +189,28 @@ class JobWorker:
 
         self._endpoint = Endpoint(processes, nursery, options.name)
         self._sessions = Sessions(
-            self._endpoint, self._scheduler, self._limits, self._cancel, options.declaration
+            self._endpoint,
+            self._scheduler,
+            self._limits,
+            self._cancel,
+            options.declaration,
+            None if options.observer is None else options.observer.backlog_reported,
         )
         self._plain_calls = PlainCalls(
             self._endpoint, self._scheduler, processes, self._cancel, self._state
         )
+
+    @property
+    def name(self) -> str:
+        return self._options.name
+
+    @property
+    def used_slots(self) -> int:
+        return self._scheduler.used_slots
+
+    @property
+    def sessions(self) -> Iterable[SubmitterSession]:
+        return self._sessions
 
     async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
         """Serve until the process ends. Then cancel the running jobs, and wait for them."""
@@ -327,16 +360,19 @@ class JobWorker:
         self._running_jobs += change
         self._processes.jobs[self._options.name, "running"] += change
 
-    def job_ended(self, request: JobRequest, result: Any) -> None:
+    def job_ended(self, request: JobRequest, result: Any, started_at: float) -> None:
         if isinstance(result, protocol.Payload):
-            self._processes.jobs[self._options.name, "done"] += 1
+            is_ok = True
             status = OK
             payload = result
         else:
             # An exception that a remote function lists in ``raises`` is an expected outcome.
-            is_declared = type(result) is Failure and result.raised is not None
-            self._processes.jobs[self._options.name, "done" if is_declared else "failed"] += 1
+            is_ok = type(result) is Failure and result.raised is not None
             status, payload = self._describe_failure(request, result)
+
+        self._processes.jobs[self._options.name, "done" if is_ok else "failed"] += 1
+        if (observer := self._options.observer) is not None:
+            observer.job_ended(started_at, is_cancelled=request.is_cancelled, is_ok=is_ok)
 
         if not request.is_cancelled:
             owner: RequestOwner = request.owner

@@ -13,12 +13,14 @@ from typing import Any, get_args
 import trio
 
 from barnacle_trio._events import DownReason
+from barnacle_trio._remote.statistics import FunctionStatistics
 from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
-from barnacle_trio._status.metric_types import Metric, MetricKind, Sample
+from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
 from barnacle_trio._status.model import ANSWER_KINDS, BarnacleInfo
 from barnacle_trio._util.containers import SlidingMax
 from barnacle_trio.distribution._connections.dial import Dialler, DialResult
 from barnacle_trio.distribution._processes.router import Processes
+from .function_metrics import function_metrics
 from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -36,7 +38,14 @@ MAX_ABSENT_SERIES = 50
 class NodeMetrics:
     """Collects a node's metrics. The number of time series does not depend on cluster size."""
 
-    def __init__(self, view: StatusCollector, processes: Processes, dialler: Dialler) -> None:
+    def __init__(
+        self,
+        view: StatusCollector,
+        processes: Processes,
+        dialler: Dialler,
+        functions: FunctionStatistics,
+    ) -> None:
+        self._functions = functions
         self._view = view
         self._processes = processes
         self._dialler = dialler
@@ -55,6 +64,7 @@ class NodeMetrics:
             *self._peer_metrics(),
             *self._message_metrics(),
             *self._job_metrics(),
+            *function_metrics(self._functions),
             *self._barnacle_metrics(),
         )
 
@@ -202,9 +212,16 @@ class MetricsWriter:
     of the measurement reveals the blockage. ``measure`` is called in the node's thread.
     """
 
-    def __init__(self, node: str, measure: Callable[[], tuple[Metric, ...]]) -> None:
+    def __init__(
+        self,
+        node: str,
+        measure: Callable[[], tuple[Metric, ...]],
+        measure_histograms: Callable[[], tuple[Histogram, ...]] = tuple,
+    ) -> None:
         self._node = node
         self._measure = measure
+        self._measure_histograms = measure_histograms
+        self.histograms: tuple[Histogram, ...] = ()  # As recent as the last result of `read`.
         self._token = trio.lowlevel.current_trio_token()
         self._thread = threading.get_ident()
         self._latest_metrics: tuple[Metric, ...] = ()
@@ -253,6 +270,7 @@ class MetricsWriter:
                 self._refresh()
             self.final_metrics = self._latest_metrics
             self._latest_metrics = ()
+            self.histograms = ()
             self._is_current.set()
 
     def _activate(self) -> None:
@@ -263,6 +281,7 @@ class MetricsWriter:
     def _refresh(self) -> None:
         try:
             self._latest_metrics = self._measure()
+            self.histograms = self._measure_histograms()
         except Exception:  # A bug in monitoring must not crash the node.
             logger.exception("[%s] could not collect metrics", self._node)
         self._loop_is_blocked = False

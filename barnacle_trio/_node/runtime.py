@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from threading import get_ident
 from typing import Any
 
@@ -20,6 +21,7 @@ from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._names import NodeName
 from barnacle_trio._remote.caller import Caller
 from barnacle_trio._remote.serving import FunctionServer
+from barnacle_trio._remote.statistics import FunctionStatistics
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._streams.reader import StreamLocator, StreamReader
 from barnacle_trio._transport import PeerChange, PeerDown
@@ -42,9 +44,11 @@ from barnacle_trio.distribution._protocol.control import Identifiers
 from barnacle_trio.etf import Atom, Pid, Reference
 from barnacle_trio.etf._speed import COMPILED
 from .drain import Drain
+from .function_metrics import function_histograms
+from .function_survey import FunctionSurvey
 from .metrics import MetricsWriter, NodeMetrics
 from .status import MAX_STATUS_PEERS, StatusCollector
-from .status_service import StatusService
+from .status_service import REPLY_OVERHEAD_BYTES, StatusService
 
 # Seconds that lock blocks and singleton jobs have to clean up when the node is closed.
 CLEANUP_TIMEOUT = 5.0
@@ -119,7 +123,8 @@ class Runtime:
         Rex(self.kernel.pid, self.processes, self.exposed)
         device = OutputDevice(self.processes)
         self.calls = classes.calls(self.kernel.pid, device.pid, self.processes)
-        self.caller = Caller(self)
+        self.function_statistics = FunctionStatistics(self)
+        self.caller = Caller(self, self.function_statistics)
         self.function_server = FunctionServer(self, self.caller)
 
         # Step 4: status and metrics.
@@ -131,11 +136,23 @@ class Runtime:
             get_members=self._get_members,
         )
         self.overview = self.view.overview
-        self.status_service = StatusService(
-            self.manager, self.view, self.processes, self.messaging.call
+        self.function_survey = FunctionSurvey(
+            name,
+            self.groups,
+            create_report=self.function_statistics.report,
+            connections=self.view.connections,
+            call=self.messaging.call,
+            max_bytes=settings.limits.max_bytes - REPLY_OVERHEAD_BYTES,
         )
-        self._node_metrics = NodeMetrics(self.view, self.processes, self.dialler)
-        self.metrics = MetricsWriter(name, self._node_metrics.measure)
+        self.status_service = StatusService(
+            self.manager, self.view, self.processes, self.messaging.call, self.function_survey
+        )
+        self._node_metrics = NodeMetrics(
+            self.view, self.processes, self.dialler, self.function_statistics
+        )
+        self.metrics = MetricsWriter(
+            name, self._node_metrics.measure, partial(function_histograms, self.function_statistics)
+        )
 
         # Step 5: built-in services, and the names, locks and singletons of the cluster.
         node_services = NodeServices(

@@ -21,6 +21,7 @@ from barnacle_trio.distribution._processes.router import Processes
 from barnacle_trio.distribution._protocol.control import GEN_CALL, reply_to
 from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
 from barnacle_trio.etf import Atom, Pid
+from .function_survey import FunctionSurvey
 from .status import StatusCollector
 
 ERROR = Atom("error")
@@ -48,7 +49,8 @@ class StatusService:
     """The process that answers other nodes' requests for this node's status.
 
     The reply to ``{status, 1}`` is ``{ok, Json}``. The reply to ``{sees, Names}`` is
-    ``{ok, Connected}``, which lists those of the named nodes that this node is connected to.
+    ``{ok, Connected}``, which lists those of the named nodes that this node is connected to. The
+    requests about functions are in docs/protocol.md.
     """
 
     def __init__(
@@ -57,7 +59,9 @@ class StatusService:
         view: StatusCollector,
         processes: Processes,
         call: Callable[[tuple[Atom, str], Any], Awaitable[Any]],
+        function_survey: FunctionSurvey,
     ) -> None:
+        self._function_survey = function_survey
         self._view = view
         self._peers = manager.peers
         self._kernel = manager.kernel
@@ -86,8 +90,16 @@ class StatusService:
     def _handle_call(self, peer: NodeName, caller: Pid, tag: Any, request: Any) -> None:
         reply: Any = (ERROR, Atom("unknown_request"))
         match request:
-            case (Atom(name="status" | "sees"), _) if not self._enabled:
+            case (Atom(name="status" | "sees" | "functions" | "function_report"), _) if (
+                not self._enabled
+            ):
                 reply = (ERROR, Atom("switched_off"))
+            case (Atom(name="functions"), 1):
+                self._nursery.start_soon(self._send_functions, peer, caller, tag)
+                return
+            case (Atom(name="function_report"), (list(known), int(max_rows), int(max_bytes))):
+                report = self._function_survey.encoded_report(known, max_rows, max_bytes)
+                reply = (ERROR, Atom("too_large")) if report is None else (OK, report)
             case (Atom(name="status"), 1):
                 # The status includes the result of a survey, which takes a moment.
                 self._nursery.start_soon(self._send_status, peer, caller, tag)
@@ -119,6 +131,10 @@ class StatusService:
             self._cache_expires = now + STATUS_CACHE_TIME
         reply = reply_to(self._kernel.pid, caller, tag, (OK, self._cached_status))
         self._processes.emit(peer, reply)
+
+    async def _send_functions(self, peer: NodeName, caller: Pid, tag: Any) -> None:
+        table = await self._function_survey.encoded_table()
+        self._processes.emit(peer, reply_to(self._kernel.pid, caller, tag, (OK, table)))
 
     async def _survey_and_set(self, done: trio.Event) -> None:
         await self.ask_others()

@@ -23,6 +23,7 @@ from .function import CallOptions, Definition, RemoteFunction, definition_of, op
 from .host import Host
 from .legacy_streams import LegacyStreamServers
 from .protocol import STREAM_JOB_PREFIX
+from .statistics import FunctionStatistics
 from .tracing import end_span, record_worker, start_client_span
 from .versions import CallerDeclaration
 
@@ -74,14 +75,18 @@ class CallRoute:
             plain_workers = LegacyStreamServers(host, definition, self._node)
 
         report = partial(self._caller.directory.report_missing, definition, self._node)
-        return host.create_submitter(
+        statistics = self._caller.statistics
+        submitter = host.create_submitter(
             name,
             level,
             node=self._node,
             on_no_worker=report,
             plain_workers=plain_workers,
             declaration=CallerDeclaration(definition, self._caller.directory.versions),
+            on_wait=statistics.counters[definition.name].record_wait,
         )
+        statistics.submitters[submitter] = definition.name
+        return submitter
 
     def start_redialling(self, node: NodeName) -> None:
         """Connect to the route's node again whenever calls wait for it, until that succeeds."""
@@ -104,13 +109,15 @@ class CallRoute:
     def close(self) -> None:
         for submitter in self._submitters.values():
             submitter.close()
+            del self._caller.statistics.submitters[submitter]
 
 
 class Caller:
     """Calls remote functions on behalf of one node."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, statistics: FunctionStatistics) -> None:
         self.host = host
+        self.statistics = statistics
         self.directory = Directory(host.groups, self.is_connected)
         self._routes: dict[NodeName | None, CallRoute] = {}
 
@@ -161,9 +168,11 @@ class Caller:
             result = load_result(definition, job, self.directory)
         except BaseException as error:
             end_span(span, error)
+            self.statistics.record_outcome(definition, error)
             raise
 
         end_span(span)
+        self.statistics.record_outcome(definition)
         return result
 
     async def submit(

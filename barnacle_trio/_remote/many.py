@@ -90,6 +90,7 @@ class _CallFeeder(Feeder):
         finally:
             for _start, span in self._calls.values():
                 end_span(span)
+                self._caller.statistics.record_cancellation(self._definition)
 
     async def _time_out_calls(self) -> None:
         while True:
@@ -179,8 +180,10 @@ class _CallFeeder(Feeder):
         except Exception as error:
             result = Job(job.argument, error=error, node=result.node)
             end_span(span, error)
+            self._caller.statistics.record_outcome(self._definition, error)
             if isinstance(error, NotServedError):
                 self._not_served = error
         else:
             end_span(span)
+            self._caller.statistics.record_outcome(self._definition)
         super().job_done(job, result, size)

@@ -109,6 +109,10 @@ class RemoteStream:
             self._is_closed = True
             self._drop_attempt()
             end_span(self._span, error)
+            if self._is_abandoned:
+                self._caller.statistics.record_cancellation(self._definition)
+            else:
+                self._caller.statistics.record_outcome(self._definition, error)
 
     def leave(self) -> None:
         """Close the stream at the end of its block."""

@@ -19,7 +19,7 @@ from barnacle_trio.distribution._processes.gen_server import GenServer
 from barnacle_trio.etf import Pid
 from .binding import Binder
 from .caller import Caller
-from .function import CallOptions, RemoteFunction
+from .function import CallOptions, Definition, RemoteFunction
 from .handler import Adapter, Served, prepare
 from .host import Host
 from .protocol import ERPC_MODULE, STREAM_JOB_PREFIX
@@ -107,7 +107,7 @@ class FunctionServer:
                 served.batch,
                 declaration=Binder(definition.declaration),
             )
-            await self._serve_jobs(options, task_status=task_status)
+            await self._serve_jobs(definition, options, task_status=task_status)
 
     async def _serve_streams(  # noqa: ASYNC128 - task_status is forwarded
         self, served: Served, thread: DedicatedThread | None, task_status: trio.TaskStatus[Pid]
@@ -144,20 +144,21 @@ class FunctionServer:
                 work.counted(server.count_expected_readers),
             ):
                 await nursery.start(_serve_then_cancel, process, nursery.cancel_scope)
-                await self._serve_jobs(options, task_status=task_status)
+                await self._serve_jobs(definition, options, task_status=task_status)
 
     async def _serve_jobs(  # noqa: ASYNC128 - task_status is forwarded
-        self, options: WorkerOptions, *, task_status: trio.TaskStatus[Pid]
+        self, definition: Definition, options: WorkerOptions, *, task_status: trio.TaskStatus[Pid]
     ) -> None:
         host = self._host
-        await serve_worker(
-            options,
-            processes=host.processes,
-            groups=host.groups,
-            executors=host.executors,
-            nursery=host.nursery,
-            task_status=task_status,
-        )
+        with self._caller.statistics.serving(definition, options.slots) as observer:
+            await serve_worker(
+                options._replace(observer=observer),
+                processes=host.processes,
+                groups=host.groups,
+                executors=host.executors,
+                nursery=host.nursery,
+                task_status=task_status,
+            )
 
 
 async def _serve_then_cancel(  # noqa: ASYNC128 - task_status is forwarded

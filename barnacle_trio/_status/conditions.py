@@ -32,6 +32,7 @@ LEFT_GRACE_PERIOD = 300.0
 ATTENTION_DELAY = 300.0
 MAX_FINDINGS = 20
 MAX_CALL_FINDINGS = 5  # Stuck calls must not crowd out the findings about peers.
+STUCK_CALL_PREFIX = "a cancelled call still holds its slot: "
 
 # Each phrase follows the name of a peer.
 _LOSS_PHRASES: dict[str | None, str] = {
@@ -194,7 +195,7 @@ def headline(
     crash_findings = list(_crash_findings(barnacles, now))
     peer_findings = filter(None, map(_peer_finding, relevant))
     call_findings = (
-        StatusFinding(None, None, f"a cancelled call still holds its slot: {one_line(call, 400)}")
+        StatusFinding(None, None, STUCK_CALL_PREFIX + one_line(call, 400))
         for call in stuck_calls[:MAX_CALL_FINDINGS]
     )
     findings = [*discovery_findings, *crash_findings, *call_findings, *peer_findings]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -49,3 +49,29 @@ class Metric:
         if self.kind == "counter":
             parts.append("total")
         return "_".join(parts)
+
+
+class HistogramSample(NamedTuple):
+    """``counts`` has the number of values up to each bound, and then the number of all values."""
+
+    labels: Mapping[str, str]
+    counts: Sequence[int]
+    total: float
+
+
+class Histogram(NamedTuple):
+    """A histogram of seconds. It is not a `Metric`, whose users rely on there being two kinds."""
+
+    name: str
+    text: str
+    bounds: Sequence[float]
+    samples: tuple[HistogramSample, ...]
+
+    @property
+    def prometheus_name(self) -> str:
+        return self.name.replace(".", "_") + "_seconds"
+
+    def buckets(self, sample: HistogramSample) -> list[tuple[str, int]]:
+        """Return a sample's counts, each with its label ``le`` for Prometheus."""
+        labels = [*(str(float(bound)) for bound in self.bounds), "+Inf"]
+        return list(zip(labels, sample.counts, strict=True))

@@ -25,6 +25,7 @@ from ._call import CALL_HELP, call
 from ._completion import COMPLETE_COMMAND, SCRIPTS, Shell, complete, completion_lines
 from ._console import BROKEN_PIPE, BUG, OK, configure_logging, describe_failure, run_until_signal
 from ._doctor import doctor, ping
+from ._functions import FUNCTIONS_HELP, functions
 from ._options import Flag
 from ._run import discover, epmd, list_names, run
 from ._serve import SERVE_HELP, serve
@@ -187,6 +188,7 @@ app.command(page)
 app.command(doctor, help_epilogue=_DOCTOR_HELP)
 app.command(status, help_epilogue=_STATUS_HELP)
 app.command(watch)
+app.command(functions, help_epilogue=FUNCTIONS_HELP)
 app.command(list_names, name="names")
 app.command(discover, help_epilogue=_DISCOVER_HELP)
 app.command(epmd)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from barnacle_trio import FixedPort, Node, NodeName, epmd, local_epmd
+from barnacle_trio import FixedPort, Node, NodeName, epmd, local_epmd, peers_of
 from barnacle_trio._node.open import MAX_MESSAGE
 from barnacle_trio.blocking import ClusterUnreachable
 from barnacle_trio.blocking._session import ClientSettings, open_session
@@ -21,14 +21,19 @@ DIAL_TIMEOUT = 5.0
 
 @asynccontextmanager
 async def open_cluster(
-    peer: NodeName | None, connection: ConnectOptions, *, connect_timeout: float | None = None
+    peer: NodeName | None,
+    connection: ConnectOptions,
+    *,
+    connect_timeout: float | None = None,
+    whole: bool = False,
 ) -> AsyncIterator[Node]:
     """Yield a hidden node as soon as it has a connection. Other dials may still be in flight.
 
-    It connects to ``peer``, or else to the nodes from ``BARNACLE_STRATEGY`` or `local_epmd`.
+    It connects to ``peer``, or else to the nodes from ``BARNACLE_STRATEGY`` or `local_epmd`. With
+    ``whole``, it also connects to the peers of ``peer``, and gives all dials a moment to finish.
     """
     if peer is not None:
-        strategy, default_timeout = epmd([peer]), DIAL_TIMEOUT
+        strategy, default_timeout = (peers_of if whole else epmd)([peer]), DIAL_TIMEOUT
     elif strategy_words(()):
         strategy, default_timeout = parse_words(()), DISCOVERY_TIMEOUT
     else:
@@ -50,4 +55,6 @@ async def open_cluster(
         except ClusterUnreachable as error:
             message = str(error).replace("as host=", "in --node or BARNACLE_NAME")
             raise CommandError(message) from error
+        if whole:
+            await session.reachability.wait_for_first_round()
         yield session.node

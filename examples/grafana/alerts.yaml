@@ -45,3 +45,38 @@ groups:
           description: >-
             Discovery fails or is paused, or the event loop of the program is blocked. Run: barnacle
             status NODE
+
+      - alert: BarnacleCallsWaiting
+        # Workers report the first condition for callers that have no metrics, such as blocking clients.
+        expr: >-
+          max by (job, function) (barnacle_function_longest_wait_seconds) > 3
+          or histogram_quantile(0.95,
+          sum by (job, function, le) (rate(barnacle_function_wait_time_seconds_bucket[5m]))) > 5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Calls of {{ $labels.function }} wait {{ $value | humanizeDuration }} for a slot"
+          description: "Add workers, or raise max_concurrent. Run: barnacle functions"
+
+      - alert: BarnacleCallsFailing
+        expr: >-
+          sum by (job, function) (rate(barnacle_function_calls_total{outcome=~"error|timeout|overloaded|lost"}[5m]))
+          / sum by (job, function) (rate(barnacle_function_calls_total[5m])) > 0.05
+          or sum by (job, function) (rate(barnacle_function_runs_total{result="error"}[5m]))
+          / sum by (job, function) (rate(barnacle_function_runs_total[5m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} fail"
+          description: "See the logs of its workers, and run: barnacle functions"
+
+      - alert: BarnacleCallStuck
+        expr: barnacle_function_stuck_calls > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A cancelled call of {{ $labels.function }} still holds a slot on {{ $labels.instance }}"
+          description: "To see the line where it is stuck, run: barnacle functions"

@@ -83,3 +83,64 @@ tests:
     alert_rule_test:
       - {alertname: BarnacleBlind, eval_time: 1m, exp_alerts: []}
       - {alertname: BarnacleBlind, eval_time: 2m, exp_alerts: []}
+
+  - name: embed is overloaded, its callers time out, and one call is stuck; greet is healthy
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_function_longest_wait_seconds{function="embed",instance="a",job="x"}', values: "0x4 8x60"}
+      - {series: 'barnacle_function_longest_wait_seconds{function="embed",instance="b",job="x"}', values: "0x4 7x60"}
+      - {series: 'barnacle_function_longest_wait_seconds{function="greet",instance="a",job="x"}', values: "0x4 9x3 0x60"}
+      - {series: 'barnacle_function_calls_total{function="embed",outcome="ok",instance="c",job="x"}', values: "0+30x60"}
+      - {series: 'barnacle_function_calls_total{function="embed",outcome="timeout",instance="c",job="x"}', values: "0+10x60"}
+      - {series: 'barnacle_function_calls_total{function="greet",outcome="ok",instance="c",job="x"}', values: "0+100x60"}
+      - {series: 'barnacle_function_calls_total{function="greet",outcome="error",instance="c",job="x"}', values: "0+1x60"}
+      - {series: 'barnacle_function_calls_total{function="greet",outcome="cancelled",instance="c",job="x"}', values: "0+50x60"}
+      - {series: 'barnacle_function_stuck_calls{function="embed",instance="a",job="x"}', values: "0x4 1x60"}
+      - {series: 'barnacle_function_stuck_calls{function="greet",instance="a",job="x"}', values: "0x60"}
+    alert_rule_test:
+      - {alertname: BarnacleCallsWaiting, eval_time: 2m, exp_alerts: []}
+      - alertname: BarnacleCallsWaiting
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, job: x}
+            exp_annotations:
+              summary: Calls of embed wait 8s for a slot
+              description: "Add workers, or raise max_concurrent. Run: barnacle functions"
+      - alertname: BarnacleCallsFailing
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, function: embed, job: x}
+            exp_annotations:
+              summary: 25% of the calls of embed fail
+              description: "See the logs of its workers, and run: barnacle functions"
+      - alertname: BarnacleCallStuck
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, instance: a, job: x}
+            exp_annotations:
+              summary: A cancelled call of embed still holds a slot on a
+              description: "To see the line where it is stuck, run: barnacle functions"
+
+  - name: only a caller's histogram shows the waits, and only a worker counts the errors
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_function_wait_time_seconds_bucket{function="embed",le="5.0",job="x"}', values: "0+15x60"}
+      - {series: 'barnacle_function_wait_time_seconds_bucket{function="embed",le="10.0",job="x"}', values: "0+30x60"}
+      - {series: 'barnacle_function_wait_time_seconds_bucket{function="embed",le="+Inf",job="x"}', values: "0+30x60"}
+      - {series: 'barnacle_function_runs_total{function="greet",result="ok",job="x"}', values: "0+15x60"}
+      - {series: 'barnacle_function_runs_total{function="greet",result="error",job="x"}', values: "0+15x60"}
+    alert_rule_test:
+      - alertname: BarnacleCallsWaiting
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, job: x}
+            exp_annotations:
+              summary: Calls of embed wait 9.5s for a slot
+              description: "Add workers, or raise max_concurrent. Run: barnacle functions"
+      - alertname: BarnacleCallsFailing
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, function: greet, job: x}
+            exp_annotations:
+              summary: 50% of the calls of greet fail
+              description: "See the logs of its workers, and run: barnacle functions"

@@ -19,8 +19,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from barnacle_trio import ConnectError, metrics, open_barnacle
 from barnacle_trio._node.metrics import MetricsWriter
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio._status.model import Condition
 from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy
+from tests.remote.shop import nap
 from tests.support.barnacles import settle
 from tests.support.cluster_lab import open_all
 from tests.support.process import ROOT
@@ -237,9 +239,13 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
     async with (
         MemoryNetwork().open_node("a@memory") as node,
         open_barnacle(ScriptedStrategy(["missing@memory"]), node) as barnacle,
+        trio.open_nursery() as nursery,
     ):
         await barnacle.refresh()
+        await nursery.start(node.serve, nap)
+        await node.run(nap, 0)
         series = parse_series(metrics.prometheus_text(node))
+        nursery.cancel_scope.cancel()
     labels = {name: dict(pairs).keys() | TARGET_LABELS for name, pairs in series}
     # This series does not exist until a peer has answered a probe.
     labels["barnacle_slowest_answer_seconds"] = TARGET_LABELS
@@ -251,8 +257,8 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
         assert labels.keys() >= set(names), expression
         for name, matchers in re.findall(r"(barnacle_\w+)\{(.*?)\}", expression):
             assert set(re.findall(r"(\w+)=", matchers)) <= labels[name], expression
-        for group in re.findall(r"by \((.*?)\)", expression):
-            assert all(set(group.split(", ")) <= labels[name] for name in names), expression
+        for group, name in re.findall(r"by \((.*?)\).*?(barnacle_\w+)", expression):
+            assert set(group.split(", ")) <= labels[name], expression
         for conditions in re.findall(r'condition=~?"(.*?)"', expression):
             assert set(conditions.split("|")) <= set(get_args(Condition))
     assert len(used) > 10
@@ -271,7 +277,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 4
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 7
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 
@@ -286,8 +292,9 @@ def test_alert_rules_with_promtool():
 async def test_docs_list_all_metrics():
     async with MemoryNetwork().open_node("a@memory") as node:
         found = metrics.read_metrics(node)
+        histograms = runtime_of(node).metrics.histograms
     row = re.compile(r"^\| `(barnacle_\w+)` \| (\w+).*\| `(\S+)` `(\S+)` \|$", re.MULTILINE)
     listed = row.findall((ROOT / "docs" / "metrics.md").read_text(encoding="utf-8"))
     assert listed == [
         (metric.prometheus_name, metric.kind, metric.name, metric.unit) for metric in found
-    ]
+    ] + [(histogram.prometheus_name, "histogram", histogram.name, "s") for histogram in histograms]

@@ -111,6 +111,35 @@ def test_layout_and_contrast(cluster):
     assert [url for url in requests if not url.startswith(cluster.shop.url)] == []
 
 
+def test_functions_and_their_problems(cluster):
+    first = cluster.open(SHOP, CART, MAIL)
+    expect(first.locator("#nodes")).to_be_visible()
+    expect(first.locator("#functions")).to_be_hidden()
+
+    calls = [("embed", "text", 60)] * 40 + [("markup", "<i>y</i>", 1)]
+    cluster.run(CART, serves=["embed", "tokens", "markup"], calls=calls)
+    expect(first.locator("#headline")).to_contain_text("cancelled calls of <b>x</b> are stuck")
+    cluster.run(MAIL, serves=["other_markup"])
+    expect(first.locator("#headline")).to_contain_text("the signatures of <b>x</b> differ")
+    expect(first.locator("#headline")).to_contain_text("alls of embed are waiting too long")
+    expect(first).to_have_title(f"▲ 2 · {SHOP}")
+
+    errors = []
+    for width, theme in ((1280, "light"), (1280, "dark"), (720, "light"), (340, "dark")):
+        page = cluster.open_tab(
+            width=width, theme=theme, before_load=lambda page: page.on("pageerror", errors.append)
+        )
+        rows = page.locator("#function-rows tr")
+        expect(rows).to_contain_text(["<i>y</i>", "long wait", "tokens"])
+        expect(rows.nth(1).locator("td").nth(2)).to_have_text("2/2")
+        expect(page.locator("#findings")).to_contain_text("<i>y</i>")
+        assert not {"x", "y"} & set(page.locator("b, i").all_text_contents())
+        for element in ("document.documentElement", "functions"):
+            assert page.evaluate(f"{element}.scrollWidth - {element}.clientWidth") <= 0, width
+        assert page.evaluate(CONTRAST_SCRIPT)["failures"] == [], theme
+    assert errors == []
+
+
 def test_lost_node_shows_in_timeline(cluster):
     page = cluster.open(SHOP, CART, MAIL)
     cluster.run(CART)

@@ -9,12 +9,14 @@ import logging
 import random
 import subprocess
 import sys
-from contextlib import AsyncExitStack, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
+from typing import Literal
 
 import trio
 
-from barnacle_trio import Atom, BarnacleError, FixedPort, open_barnacle, open_node
+from barnacle_trio import Atom, BarnacleError, FixedPort, open_barnacle, open_node, remote
 from barnacle_trio.page import serve_page
 from tests.support.programs import require_program
 
@@ -89,6 +91,43 @@ async def send_traffic(node):
                     break
 
 
+@remote(max_concurrent=2)
+async def embed(text: str) -> list[float]:
+    await trio.sleep(random.uniform(0.3, 0.6))
+    return [0.0]
+
+
+@remote
+async def quote(item: str, *, count: int = 1) -> float:
+    await trio.sleep(random.expovariate(200))
+    return count / random.randrange(200)
+
+
+@remote
+async def tokens(prompt: str) -> AsyncIterator[str]:
+    yield prompt
+
+
+@remote(name="<b>x</b>")
+async def markup(text: Literal["<i>y</i>"]) -> None:
+    with trio.CancelScope(shield=True):
+        await trio.sleep(3600)
+
+
+@remote(name="<b>x</b>")
+async def other_markup(text: str, count: int) -> None: ...
+
+
+FUNCTIONS = {f.__name__: f for f in (embed, quote, tokens, markup, other_markup)}
+
+
+async def keep_calling(node, function, argument, timeout):
+    while True:
+        with suppress(BarnacleError, TimeoutError):
+            await node.run(FUNCTIONS[function].options(timeout=timeout), argument)
+        await trio.sleep(0.02)
+
+
 async def run_commands(nodes, everybody):
     """Run the commands that arrive on standard input.
 
@@ -118,12 +157,16 @@ async def main(
     all_discover=False,
     failure_timeout=10.0,
     chats=False,
+    serves=(),
+    calls=(),
     **options,
 ):
     """Print the port of the page (0 if there is none), and run nodes until standard input ends.
 
     All nodes listen on the same port, each at its own address. Discovery returns ``everybody``.
     ``page`` holds the arguments for the first node's page, and ``options`` those for the barnacles.
+    Each node ``serves`` some `FUNCTIONS`, and has a task for each item of ``calls``, which holds
+    the arguments of `keep_calling`.
     """
     settings = {"cookie": cookie, "epmd": FixedPort(port), "failure_timeout": failure_timeout}
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -135,6 +178,10 @@ async def main(
                 await stack.enter_async_context(open_barnacle(Registry(everybody), node, **options))
             if chats:
                 nursery.start_soon(send_traffic, node)
+            if serves:
+                await nursery.start(node.serve, *(FUNCTIONS[function] for function in serves))
+            for arguments in calls:
+                nursery.start_soon(keep_calling, node, *arguments)
         page_port = 0
         if page is not None:
             page_port = await nursery.start(partial(serve_page, nodes[names[0]], port=0, **page))

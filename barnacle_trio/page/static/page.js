@@ -2,6 +2,7 @@
 //
 // Text from peers is untrusted. It only ever goes into text nodes.
 
+import {drawFunctions} from "./functions.js";
 import {
   $, CONDITIONS, CONNECTED, MISSING, countPeers, drawNodes, formatDuration, formatNumber, formatPastTime, formatTime,
   formatTimeWithZone, formatUtc, html, icon, needsRedraw, nodeName, plural, setText, toPastTense,
@@ -54,8 +55,10 @@ async function fetchSnapshot() {
 function pageTitle() {
   const name = snapshot?.node.name ?? "barnacle";
   if (isStale()) return `? · ${name}`;
-  const missing = snapshot ? countPeers(snapshot, MISSING) : 0;
-  return missing ? `▲ ${missing} · ${name}` : name;
+  if (!snapshot) return name;
+  const failing = snapshot.functions?.rows.filter(({problems}) => problems.length) ?? [];
+  const count = countPeers(snapshot, MISSING) + failing.length;
+  return count ? `▲ ${count} · ${name}` : name;
 }
 
 function drawStaleBanner(stale) {
@@ -115,6 +118,10 @@ function findingItem(finding) {
   return html("li", "", icon(findingIcon(finding)), content);
 }
 
+function functionFindingItem({name, text}) {
+  return html("li", "", icon("away"), html("div", "", html("b", "name", name), `: ${text}.`));
+}
+
 /** Create the hint for a node without peers: what discovery found, and how to start a second node. */
 function noPeersItem(name) {
   const content = html("div");
@@ -145,10 +152,13 @@ function drawSummary(stale) {
   const kind = headlineIcon(headline);
   if (needsRedraw($("level"), kind)) $("level").replaceChildren(icon(kind));
 
-  if (!needsRedraw($("findings"), JSON.stringify([headline.findings, headline.more, headline.level]))) return;
+  if (!needsRedraw($("findings"), JSON.stringify(headline))) return;
   const items = headline.findings.slice(0, MAX_FINDINGS).map(findingItem);
   const omitted = headline.more + headline.findings.length - items.length;
-  if (omitted) items.push(html("li", "muted", html("span"), `and ${omitted} more: see the table below`));
+  const moreItem = (count) => html("li", "muted", html("span"), `and ${count} more: see the table below`);
+  if (omitted) items.push(moreItem(omitted));
+  items.push(...(headline.function_findings ?? []).map(functionFindingItem));
+  if (headline.more_function_findings) items.push(moreItem(headline.more_function_findings));
   if (headline.level === "alone") items.push(noPeersItem(node.name));
   $("findings").replaceChildren(...items);
 }
@@ -232,6 +242,7 @@ function drawProcess() {
     ["Event loop lag", `up to ${formatNumber(process.late_ms)} ms`, process.late_ms > 1000],
   ];
   for (const [name, jobs] of Object.entries(process.jobs ?? {})) {
+    if (snapshot.functions && name.startsWith("remote:")) continue; // The table of functions has it.
     const states = ["running", "waiting", "submitted", "done", "failed"].filter((state) => jobs[state]);
     const counts = states.map((state) => `${formatNumber(jobs[state])} ${state}`);
     entries.push([`Jobs: ${name}`, counts.join(", ") || "none"]);
@@ -302,6 +313,7 @@ function draw() {
   drawPausedBanner();
   drawSummary(stale);
   drawActions();
+  drawFunctions(snapshot);
 
   $("nodes").hidden = !snapshot.peers.size;
   document.querySelector("aside").hidden = false;
@@ -382,6 +394,7 @@ let wakePoller = () => {};
 document.addEventListener("visibilitychange", () => wakePoller());
 
 $("filter").addEventListener("input", () => snapshot && drawNodes(snapshot));
+$("function-filter").addEventListener("input", () => drawFunctions(snapshot));
 $("older").addEventListener("click", () => {
   showAllEvents = true;
   drawEvents();

@@ -1,0 +1,100 @@
+"""Collects the metrics of a node's remote functions."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import get_args
+
+from barnacle_trio._remote.statistics import FunctionStatistics
+from barnacle_trio._status.metric_types import (
+    Histogram,
+    HistogramSample,
+    Metric,
+    MetricKind,
+    Sample,
+)
+from barnacle_trio._table.counters import Durations, Outcome
+
+# The upper bounds of the exported buckets, in seconds. Each is a bound of `Durations` too.
+EXPORTED_BOUNDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100)
+
+
+def function_metrics(statistics: FunctionStatistics) -> Iterator[Metric]:
+    """Yield the counters and gauges. A served function has its series before its first call."""
+    report = statistics.report()
+    served = [declared.name for declared in report.declared]
+    used_slots = {row.name: row.used_slots for row in report.activity}
+    stuck_calls = {row.name: row.stuck_calls for row in report.activity}
+
+    waiting: defaultdict[str, int] = defaultdict(int, dict.fromkeys(served, 0))
+    longest_wait: defaultdict[str, float] = defaultdict(float, dict.fromkeys(served, 0.0))
+    for queue in report.queues:
+        waiting[queue.name] += queue.length
+        longest_wait[queue.name] = max(longest_wait[queue.name], queue.waited)
+
+    samples = [_sample(row.name, row.slots) for row in report.declared]
+    yield _metric("gauge", "slots", "{slot}", "Slots of a function on this node.", samples)
+
+    samples = [_sample(name, used_slots.get(name, 0)) for name in served]
+    yield _metric("gauge", "used_slots", "{slot}", "Slots that are in use.", samples)
+
+    text = "Calls that wait for a slot, on this node or at the callers of its workers."
+    yield _metric("gauge", "waiting", "{call}", text, [_sample(*item) for item in waiting.items()])
+
+    samples = [_sample(*item) for item in longest_wait.items()]
+    yield _metric("gauge", "longest_wait", "s", "The age of the oldest waiting call.", samples)
+
+    text = "Calls that still run 10 seconds after their cancellation."
+    samples = [_sample(name, stuck_calls.get(name, 0)) for name in served]
+    yield _metric("gauge", "stuck_calls", "{call}", text, samples)
+
+    samples = [
+        _sample(name, count, result=result)
+        for name in served
+        for result, count in statistics.counters[name].all_runs().results.items()
+    ]
+    yield _metric("counter", "runs", "{call}", "Calls that this node has run, by result.", samples)
+
+    samples = [
+        _sample(name, counters.outcomes.get(outcome, 0), outcome=outcome)
+        for name, counters in statistics.counters.items()
+        if counters.outcomes
+        for outcome in get_args(Outcome)
+    ]
+    text = "Calls that this node has made, by outcome."
+    yield _metric("counter", "calls", "{call}", text, samples)
+
+
+def function_histograms(statistics: FunctionStatistics) -> tuple[Histogram, ...]:
+    """Return the histograms. Their names end in the kinds that the observers of counters get."""
+    counters = statistics.counters
+    run_times = {name: counters[name].all_runs().times for name in statistics.served}
+    wait_times = {
+        name: function.wait_times
+        for name, function in counters.items()
+        if function.wait_times.count
+    }
+    return (
+        _histogram("run_time", "How long calls have run on this node.", run_times),
+        _histogram("wait_time", "How long this node's calls have waited for a slot.", wait_times),
+    )
+
+
+def _sample(function: str, value: float, **labels: str) -> Sample:
+    return Sample({"function": function, **labels}, value)
+
+
+def _metric(kind: MetricKind, name: str, unit: str, text: str, samples: list[Sample]) -> Metric:
+    name = f"barnacle.function.{name}"
+    return Metric(name=name, kind=kind, unit=unit, text=text, samples=tuple(samples))
+
+
+def _histogram(name: str, text: str, by_function: dict[str, Durations]) -> Histogram:
+    samples = tuple(
+        HistogramSample(
+            {"function": function}, durations.cumulative_counts(EXPORTED_BOUNDS), durations.total
+        )
+        for function, durations in by_function.items()
+    )
+    return Histogram(f"barnacle.function.{name}", text, EXPORTED_BOUNDS, samples)

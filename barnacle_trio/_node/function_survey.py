@@ -1,0 +1,189 @@
+"""Collects the table of functions from this node and its peers."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import lru_cache
+from typing import Any
+
+import trio
+
+from barnacle_trio._errors import BarnacleError, ConfigurationError
+from barnacle_trio._jobs.protocol import SCOPE
+from barnacle_trio._names import NodeName
+from barnacle_trio._remote.protocol import NAME_PREFIX
+from barnacle_trio._table.merge import merge
+from barnacle_trio._table.report import (
+    MAX_FUNCTIONS,
+    Declared,
+    Report,
+    decode_report,
+    encode_report,
+)
+from barnacle_trio.distribution._connections.connection import Connection
+from barnacle_trio.distribution._processes.groups import Groups
+from barnacle_trio.distribution._protocol import pg
+from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
+from barnacle_trio.etf import Atom
+
+logger = logging.getLogger("barnacle_trio.node")
+
+MAX_SURVEYED_PEERS = 250
+MAX_CONCURRENT_REQUESTS = 16
+REQUEST_TIMEOUT = 1.5  # seconds for one peer
+SURVEY_TIMEOUT = 3.0  # seconds for all peers
+# The rows of activity, and of queues, that all peers together may send.
+MAX_SURVEY_ROWS = 10_000
+MAX_REPORT_BYTES = 2 * 1024 * 1024
+# A table is reused for this many seconds, or for as long as it took to collect if that is longer.
+MIN_TABLE_LIFETIME = 0.5
+
+
+class FunctionSurvey:
+    """Asks peers for their reports, and answers their requests for this node's report.
+
+    It does nothing until someone wants the table. ``max_bytes`` limits the replies in both
+    directions.
+    """
+
+    def __init__(
+        self,
+        name: NodeName,
+        groups: Groups,
+        *,
+        create_report: Callable[[], Report],
+        connections: Callable[[], Iterator[Connection]],
+        call: Callable[[tuple[Atom, str], Any], Awaitable[Any]],
+        max_bytes: int,
+    ) -> None:
+        self._name = name
+        self._groups = groups
+        self._create_report = create_report
+        self._connections = connections
+        self._call = call
+        self._max_bytes = max_bytes
+
+        self._lock = trio.Lock()
+        self._table: dict[str, Any] = {}
+        self._encoded_table: bytes | None = None
+        self._expires = -math.inf
+        # The functions of the peers, by digest. Workers that run the same program share an entry.
+        self._known: dict[str, Sequence[Declared]] = {}
+
+    def encoded_report(self, known: list[Any], max_rows: int, max_bytes: int) -> bytes | None:
+        """Return this node's report for a peer, or None if it cannot be made to fit."""
+        report = self._create_report()
+        with_declared = report.digest.encode() not in known
+        max_rows = max(0, min(max_rows, MAX_SURVEY_ROWS))
+        while True:
+            data = encode_report(report.shortened(max_rows), with_declared=with_declared)
+            if len(data) <= min(max_bytes, self._max_bytes):
+                return data
+            if not max_rows:
+                return None
+            max_rows //= 2
+
+    async def table(self) -> dict[str, Any]:
+        """Return the table as JSON data. It is shared, so it must not be changed."""
+        async with self._lock:
+            start = trio.current_time()
+            if start >= self._expires:
+                self._table = await self._collect()
+                self._encoded_table = None
+                end = trio.current_time()
+                self._expires = end + max(MIN_TABLE_LIFETIME, end - start)
+            return self._table
+
+    async def encoded_table(self) -> bytes:
+        """Return the table as JSON, with as many of its rows as fit into a message."""
+        table = await self.table()
+        while self._encoded_table is None:
+            data = json.dumps(table).encode()
+            rows = table["functions"]
+            if len(data) <= self._max_bytes or not rows:
+                self._encoded_table = data
+            else:
+                kept = rows[: len(rows) // 2]
+                left_out = table["left_out"] + len(rows) - len(kept)
+                table = {**table, "functions": kept, "left_out": left_out}
+        return self._encoded_table
+
+    async def _collect(self) -> dict[str, Any]:
+        # Hidden peers come last. Most are clients, whose queues their workers report too.
+        peers = [conn for conn in self._connections() if not conn.is_foreign]
+        peers.sort(key=lambda conn: conn.hidden)
+        reports = await self._request_reports([c.peer.name for c in peers if not c.is_beam])
+        self._known = {report.digest: report.declared for report in reports.values()}
+
+        silent = [conn.peer.name for conn in peers if conn.peer.name not in reports]
+        unreported = await self._find_functions(silent)
+        reports[self._name] = self._create_report()
+        return merge(reports, unreported)
+
+    async def _request_reports(self, peers: list[NodeName]) -> dict[str, Report]:
+        peers = peers[:MAX_SURVEYED_PEERS]
+        pending = iter(peers)
+        reports: dict[str, Report] = {}
+
+        async def request_pending() -> None:
+            await trio.lowlevel.checkpoint()
+            for peer in pending:
+                with trio.move_on_after(REQUEST_TIMEOUT):
+                    report = await self._request_report(peer, MAX_SURVEY_ROWS // len(peers))
+                    if report is not None:
+                        reports[peer] = report
+                        self._known[report.digest] = report.declared
+
+        with trio.move_on_after(SURVEY_TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for _ in peers[:MAX_CONCURRENT_REQUESTS]:
+                    nursery.start_soon(request_pending)
+        return reports
+
+    async def _request_report(self, peer: NodeName, max_rows: int) -> Report | None:
+        max_bytes = min(self._max_bytes, MAX_REPORT_BYTES)
+        request = (Atom("function_report"), (list(self._known), max_rows, max_bytes))
+        try:
+            match await self._call((SERVICE_NAME, peer), request):
+                case (Atom("ok"), bytes(data)) if len(data) <= max_bytes:
+                    return decode_report(data, self._known, max_rows)
+        except (BarnacleError, trio.ClosedResourceError, ValueError) as error:
+            logger.debug("[%s] sent no report on its functions: %s", peer, error)
+        return None
+
+    async def _find_functions(self, nodes: list[NodeName]) -> dict[str, set[str]]:
+        """Return the names of the functions that nodes serve, from their ``pg`` groups."""
+        await trio.lowlevel.checkpoint()
+        if not nodes:
+            return {}
+        try:
+            scope = self._groups.scope(SCOPE)
+        except ConfigurationError:  # The program uses the name of the scope for something else.
+            return {}
+
+        await scope.wait_for_discovery()
+        functions: dict[str, set[str]] = {}
+        for node in nodes[:MAX_SURVEYED_PEERS]:
+            await trio.lowlevel.checkpoint()
+            keys = scope.keys_on(node)[: 4 * MAX_FUNCTIONS]  # A function has several groups.
+            functions[node] = {name for key in keys if (name := _function_of(key))}
+        return functions
+
+
+def _function_of(group: pg.Key) -> str | None:
+    """Return the name of the function whose workers are in a group, if there is one."""
+    is_candidate = len(group) < 1024 and NAME_PREFIX.encode() in group
+    return _decode_function(group) if is_candidate else None
+
+
+@lru_cache(4 * MAX_FUNCTIONS)
+def _decode_function(group: pg.Key) -> str | None:
+    match pg.name_of(group):
+        case Atom(name) if name.startswith(NAME_PREFIX):
+            return name.removeprefix(NAME_PREFIX)
+        case (Atom("stream"), Atom(name)) if name.startswith(NAME_PREFIX):
+            return name.removeprefix(NAME_PREFIX)
+    return None

@@ -1,0 +1,201 @@
+"""Observes the workers and the calls of a node's remote functions, for the table and metrics."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+import trio
+
+from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError
+from barnacle_trio._execution.running import RunningCall
+from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
+from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
+from barnacle_trio._jobs.protocol import BacklogReport
+from barnacle_trio._jobs.submitter import Submitter
+from barnacle_trio._jobs.worker import JobWorker
+from barnacle_trio._table.counters import (
+    WINDOW_SECONDS,
+    Counters,
+    FunctionCounters,
+    Outcome,
+    RecentCount,
+    RunResult,
+)
+from barnacle_trio._table.report import MAX_TEXT_CHARS, Activity, Declared, Queue, Report
+from barnacle_trio.etf import Pid
+from .function import Definition
+from .host import Host
+
+# A caller repeats its report while it has a queue. An older report describes a queue that is gone.
+BACKLOG_LIFETIME = 2 + REPORT_INTERVAL
+MAX_REMEMBERED_CALLERS = 10_000  # For each function.
+
+
+class FunctionStatistics:
+    """What one node knows about the load of the functions that it serves or calls."""
+
+    def __init__(self, host: Host) -> None:
+        self.counters = Counters()
+        self.served: dict[str, ServedFunction] = {}
+        self.submitters: dict[Submitter, str] = {}  # With the name of the function.
+        self._host = host
+
+    @contextmanager
+    def serving(self, definition: Definition, slots: int) -> Iterator[ServedFunction]:
+        """List a function during the block. Yield the observer for its worker."""
+        name = definition.name
+        signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
+        self.served[name] = ServedFunction(Declared(name, signature, slots), self.counters[name])
+        try:
+            yield self.served[name]
+        finally:
+            del self.served[name]
+
+    def record_outcome(self, definition: Definition, error: BaseException | None = None) -> None:
+        """Count a call or a stream of this node that has ended."""
+        outcome = "ok" if error is None else _outcome_of(error, definition)
+        self.counters[definition.name].outcomes[outcome] += 1
+
+    def record_cancellation(self, definition: Definition) -> None:
+        """Count a call or a stream that was unfinished when its block was left."""
+        self.counters[definition.name].outcomes["cancelled"] += 1
+
+    def report(self) -> Report:
+        """Describe this node's functions. Those that are idle have no activity and no queues."""
+        now = trio.current_time()
+        stuck_calls = defaultdict(list)
+        for call in self._host.executors.running:
+            if call.is_stuck:
+                stuck_calls[call.name].append(call)
+
+        activity = []
+        queues = list(self._own_queues(now))
+        for served in self.served.values():
+            if served.worker is None:
+                continue
+            row = served.activity(served.worker, stuck_calls[served.worker.name], now)
+            if row.used_slots or row.run_times or row.stuck_calls:
+                activity.append(row)
+            queues += (queue for queue in served.queues(now) if queue.node != self._host.name)
+            queues += self._beam_queues(row.name, served.worker, now)
+
+        declared = [served.declared for served in self.served.values()]
+        return Report.create(declared, activity, [q for q in queues if q.length or q.abandoned])
+
+    def _own_queues(self, now: float) -> Iterator[Queue]:
+        """Yield one queue for each function, which covers all submitters of this node."""
+        backlogs = defaultdict(list)
+        for submitter, name in self.submitters.items():
+            if submitter.waiting:
+                backlogs[name].append(submitter.backlog_report())
+
+        for name, counters in self.counters.items():
+            length = sum(backlog.length for backlog in backlogs[name])
+            since = min((backlog.waiting_since for backlog in backlogs[name]), default=now)
+            abandoned = counters.abandoned.recent(now)
+            yield Queue(name, self._host.name, "", length, now - since, abandoned)
+
+    def _beam_queues(self, name: str, worker: JobWorker, now: float) -> Iterator[Queue]:
+        """Yield the reservations of Elixir and Gleam processes, which report no backlog.
+
+        Those of older Python nodes are left out, because they stay after their calls have gone.
+        """
+        for session in worker.sessions:
+            if demand := session.reservation.demand:
+                connection = self._host.peers.get(session.node)
+                if connection is not None and connection.is_beam:
+                    waited = now - session.reserved_at
+                    yield Queue(name, session.node, _caller_id(session.pid), demand, waited, 0)
+
+
+def _outcome_of(error: BaseException, definition: Definition) -> Outcome:
+    if isinstance(error, definition.raises) and isinstance(error.__cause__, RemoteError):
+        return "ok"
+    if isinstance(error, Overloaded):
+        return "overloaded"
+    if isinstance(error, JobTimeoutError):
+        return "timeout"
+    if isinstance(error, (ProcessDown, ConnectError)):
+        return "lost"
+    if isinstance(error, trio.ClosedResourceError) or not isinstance(error, Exception):
+        return "cancelled"
+    return "error"
+
+
+@dataclass
+class _CallerBacklog:
+    report: BacklogReport
+    received_at: float
+    abandoned: RecentCount = field(default_factory=RecentCount)
+
+
+class ServedFunction:
+    """The `WorkerObserver` of one function."""
+
+    def __init__(self, declared: Declared, counters: FunctionCounters) -> None:
+        self.declared = declared
+        self.worker: JobWorker | None = None
+        self._counters = counters
+        # These outlive their sessions, because a caller that gives up often exits.
+        self._backlogs: OrderedDict[Pid, _CallerBacklog] = OrderedDict()
+
+    def worker_started(self, worker: JobWorker) -> None:
+        self.worker = worker
+
+    def job_ended(self, started_at: float, *, is_cancelled: bool, is_ok: bool) -> None:
+        now = trio.current_time()
+        result: RunResult = "cancelled" if is_cancelled else "ok" if is_ok else "error"
+        self._counters.record_run(now, now - started_at, result)
+
+    def backlog_reported(self, pid: Pid, report: BacklogReport, abandoned: int, now: float) -> None:
+        backlog = self._backlogs.pop(pid, None) or _CallerBacklog(report, now)
+        backlog.report = report
+        backlog.received_at = now
+        if abandoned:
+            backlog.abandoned.add(now, abandoned)
+        self._backlogs[pid] = backlog
+
+        oldest = next(iter(self._backlogs.values()))
+        if (
+            oldest.received_at < now - WINDOW_SECONDS
+            or len(self._backlogs) > MAX_REMEMBERED_CALLERS
+        ):
+            self._backlogs.popitem(last=False)
+
+    def activity(self, worker: JobWorker, stuck_calls: list[RunningCall], now: float) -> Activity:
+        runs = self._counters.recent_runs(now)
+        activity = Activity(
+            self.declared.name,
+            worker.used_slots,
+            self._counters.rate(now),
+            runs.times.means(),
+            errors=runs.results["error"],
+            cancelled=runs.results["cancelled"],
+        )
+        if not stuck_calls:
+            return activity
+
+        oldest = stuck_calls[0]
+        return activity._replace(
+            stuck_calls=len(stuck_calls),
+            stuck_seconds=now - (oldest.cancelled_at or 0),
+            stuck_location=oldest.location() or "",
+        )
+
+    def queues(self, now: float) -> Iterator[Queue]:
+        """Yield the queues that Python callers have reported."""
+        for pid, backlog in self._backlogs.items():
+            is_current = now < backlog.received_at + BACKLOG_LIFETIME
+            length = backlog.report.length if is_current else 0
+            waited = now - backlog.report.waiting_since if length else 0.0
+            abandoned = backlog.abandoned.recent(now)
+            yield Queue(
+                self.declared.name, pid.node.name, _caller_id(pid), length, waited, abandoned
+            )
+
+
+def _caller_id(pid: Pid) -> str:
+    return f"{pid.id}.{pid.serial}.{pid.creation}"

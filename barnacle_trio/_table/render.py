@@ -1,0 +1,156 @@
+"""Renders the table of functions as plain text, and adds it to the snapshot of the live page.
+
+The table may come from another node. If it is malformed, these functions raise `LookupError`,
+`TypeError`, `ValueError`, `ArithmeticError` or `AttributeError`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from barnacle_trio._formatting import one_line
+from barnacle_trio._status.conditions import STUCK_CALL_PREFIX
+from barnacle_trio._status.render import MAX_LINE_LENGTH
+from .report import MAX_TEXT_CHARS
+
+MAX_NAME_WIDTH = 40
+MAX_PAGE_FINDINGS = 5
+
+_TITLES = ("WORKERS", "SLOTS", "WAITING", "CALLS/S", "MEDIAN", "P95", "ERRORS", "GAVE UP")
+_HEADLINES = {
+    "queue": "calls of {} are waiting too long",
+    "stuck": "cancelled calls of {} are stuck",
+    "signatures": "the signatures of {} differ between workers",
+}
+
+
+def render_table(table: dict[str, Any]) -> list[str]:
+    """Return the lines of ``barnacle functions``, without any control characters."""
+    functions = table["functions"]
+    if not functions:
+        return ["no functions are served"]
+
+    rows = [("FUNCTION", *_TITLES), *((one_line(row["name"]), *_cells(row)) for row in functions)]
+    name_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+
+    def line(mark: str, name: str, cells: list[str], signature: str) -> str:
+        aligned = "  ".join(cell.rjust(width) for cell, width in zip(cells, widths, strict=True))
+        return f"{mark} {name.ljust(min(name_width, MAX_NAME_WIDTH))}  {aligned}  {signature}"
+
+    lines = [line(" ", "FUNCTION", list(_TITLES), "SIGNATURE")]
+    for function, (name, *cells) in zip(functions, rows[1:], strict=True):
+        mark = "!" if function["problems"] else " "
+        lines.append(line(mark, name, cells, function["signature"] or "-"))
+
+    remarks = [
+        f"! {function['name']}: {problem['text']}"
+        for function in functions
+        for problem in function["problems"]
+    ]
+    remarks += _notes(table)
+    if remarks:
+        lines += [" ", *remarks]
+    return [one_line(text, MAX_LINE_LENGTH).rstrip() for text in lines]
+
+
+def _cells(row: dict[str, Any]) -> tuple[str, ...]:
+    """Format the values for `_TITLES`."""
+    return (
+        _format_count(row["worker_count"]),
+        "-" if row["slots"] is None else f"{row['used_slots']:d}/{row['slots']:d}",
+        _format_count(row["waiting"]),
+        _format_rate(row["calls_per_s"]),
+        _format_seconds(row["median_s"]),
+        _format_seconds(row["p95_s"]),
+        _format_count(row["errors"]),
+        _format_count(row["given_up"]),
+    )
+
+
+def _format_count(count: int | None) -> str:
+    return "-" if count is None else f"{count:d}"
+
+
+def _format_rate(rate: float | None) -> str:
+    if rate is None:
+        return "-"
+    return f"{rate:.1f}" if 0 < rate < 9.95 else f"{rate:.0f}"
+
+
+def _format_seconds(seconds: float | None) -> str:
+    if seconds is None:
+        return "-"
+    if seconds < 0.0001:
+        return "<0.1 ms"
+    return f"{_format_rate(1000 * seconds)} ms" if seconds < 1 else f"{_format_rate(seconds)} s"
+
+
+def _notes(table: dict[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each thing that the table lacks."""
+    if count := table["unreported_count"]:
+        nodes = ", ".join(table["unreported"][:3]) + (f" and {count - 3} more" if count > 3 else "")
+        yield f"No numbers from {nodes}: an older release, no response, or answer_status=False."
+    if not table["complete"]:
+        yield "Some numbers are too low, because nodes have reported only their busiest functions."
+    if table["left_out"]:
+        yield f"{table['left_out']:d} more functions are not shown."
+
+
+def add_to_snapshot(snapshot: dict[str, Any], table: dict[str, Any]) -> dict[str, Any]:
+    """Return the live page's snapshot with the table, and with its problems in the headline."""
+    functions = table["functions"]
+    rows = [
+        {
+            "name": one_line(row["name"]),
+            "signature": one_line(row["signature"] or " ", MAX_TEXT_CHARS),
+            "workers": list(row["workers"]),
+            "cells": _cells(row),
+            "problems": [problem["kind"] for problem in row["problems"]],
+        }
+        for row in functions
+    ]
+    return {
+        **snapshot,
+        "headline": _extend_headline(snapshot["headline"], functions),
+        "functions": {"rows": rows, "notes": list(_notes(table))},
+    }
+
+
+def _extend_headline(headline: dict[str, Any], functions: list[dict[str, Any]]) -> dict[str, Any]:
+    problems = [
+        (row["name"], problem)
+        for row in functions
+        for problem in row["problems"]
+        if problem["kind"] in _HEADLINES
+    ]
+    if not problems:
+        return headline
+
+    clauses = []
+    for kind, template in _HEADLINES.items():
+        names = [name for name, problem in problems if problem["kind"] == kind]
+        if names:
+            subject = f"{len(names)} functions" if names[1:] else one_line(names[0], MAX_NAME_WIDTH)
+            clauses.append(template.format(subject))
+
+    findings = headline["findings"]
+    if any(problem["kind"] == "stuck" for _name, problem in problems):
+        # The status has this node's stuck calls too.
+        findings = [item for item in findings if not item["text"].startswith(STUCK_CALL_PREFIX)]
+
+    level = headline["level"]
+    if level not in ("whole", "alone"):
+        clauses.insert(0, headline["text"])
+    text = "; ".join(clauses)
+    return {
+        **headline,
+        "level": level if level in ("stopped", "cut_off") else "needs_you",
+        "text": text[0].upper() + text[1:],
+        "findings": findings,
+        "function_findings": [
+            {"name": one_line(name), "text": one_line(problem["text"], MAX_LINE_LENGTH)}
+            for name, problem in problems[:MAX_PAGE_FINDINGS]
+        ],
+        "more_function_findings": max(0, len(problems) - MAX_PAGE_FINDINGS),
+    }

@@ -1,0 +1,149 @@
+"""One node's report on its remote functions, and its JSON form. See docs/protocol.md."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from .counters import BUCKET_BOUNDS
+
+MAX_FUNCTIONS = 2000  # In a report, and in the table.
+MAX_TEXT_CHARS = 500
+MAX_NUMBER = 10**15
+
+
+class Declared(NamedTuple):
+    """A function that the node serves."""
+
+    name: str
+    signature: str
+    slots: int
+
+
+class Activity(NamedTuple):
+    """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call."""
+
+    name: str
+    used_slots: int
+    rate: float
+    run_times: Sequence[tuple[float, int]]
+    errors: int
+    cancelled: int
+    stuck_calls: int = 0
+    stuck_seconds: float = 0.0
+    stuck_location: str = ""
+
+
+class Queue(NamedTuple):
+    """The calls that wait at one caller, which is the process ``caller`` on ``node``.
+
+    A node reports its own calls as one queue for each function, with an empty ``caller``.
+    ``waited`` is the age of the oldest. ``abandoned`` counts the calls of the last minute that were
+    given up before they reached a worker.
+    """
+
+    name: str
+    node: str
+    caller: str
+    length: int
+    waited: float
+    abandoned: int
+
+
+class Report(NamedTuple):
+    """``digest`` identifies ``declared``, which rarely changes and is the same on many nodes.
+
+    ``is_complete`` is false if rows were left out.
+    """
+
+    digest: str
+    declared: Sequence[Declared]
+    activity: Sequence[Activity]
+    queues: Sequence[Queue]
+    is_complete: bool = True
+
+    @classmethod
+    def create(
+        cls, declared: Sequence[Declared], activity: Sequence[Activity], queues: Sequence[Queue]
+    ) -> Report:
+        """Return a report with the most important rows first, so that `shortened` keeps them."""
+        kept = sorted(declared)[:MAX_FUNCTIONS]
+        return cls(
+            sha256(json.dumps(kept).encode()).hexdigest()[:16],
+            kept,
+            sorted(activity, key=lambda row: (-row.stuck_calls, -row.used_slots, -row.rate)),
+            sorted(queues, key=lambda row: -row.waited),
+            len(kept) == len(declared),
+        )
+
+    def shortened(self, max_rows: int) -> Report:
+        """Return the report with at most ``max_rows`` rows each of activity and of queues."""
+        return self._replace(
+            activity=self.activity[:max_rows],
+            queues=self.queues[:max_rows],
+            is_complete=self.is_complete and max(len(self.activity), len(self.queues)) <= max_rows,
+        )
+
+
+def encode_report(report: Report, *, with_declared: bool) -> bytes:
+    fields = {
+        "digest": report.digest,
+        "declared": report.declared if with_declared else None,
+        "activity": report.activity,
+        "queues": report.queues,
+        "complete": report.is_complete,
+    }
+    return json.dumps(fields, separators=(",", ":")).encode()
+
+
+def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows: int) -> Report:
+    """Parse a peer's report. ``known`` has the declarations that it was told to omit, by digest.
+
+    Raises:
+      ValueError: the report is malformed, or has too many rows.
+    """
+    try:
+        fields = json.loads(data)
+        digest = _text(fields["digest"])
+        if fields["declared"] is None:
+            declared = known[digest]
+        else:
+            rows = _rows(fields["declared"], MAX_FUNCTIONS, _text, _text, _count)
+            declared = [Declared(*row) for row in rows]
+
+        columns = (_text, _count, _number, _run_times, _count, _count, _count, _number, _text)
+        activity = [Activity(*row) for row in _rows(fields["activity"], max_rows, *columns)]
+        rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
+        queues = [Queue(*row) for row in rows]
+        return Report(digest, declared, activity, queues, fields["complete"] is True)
+    except (LookupError, TypeError, RecursionError) as error:
+        raise ValueError("malformed report") from error
+
+
+def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any]) -> list[Any]:
+    """Check each value with the function for its column. A later release may add columns."""
+    if type(rows) is not list or len(rows) > max_rows:
+        raise ValueError(f"expected a list of at most {max_rows} rows")
+    return [[check(row[index]) for index, check in enumerate(columns)] for row in rows]
+
+
+def _run_times(rows: Any) -> list[tuple[float, int]]:
+    return [(mean, count) for mean, count in _rows(rows, len(BUCKET_BOUNDS) + 1, _number, _count)]
+
+
+def _text(value: Any) -> str:
+    if type(value) is not str:
+        raise ValueError("expected a string")
+    return value[:MAX_TEXT_CHARS]
+
+
+def _number(value: Any) -> float:
+    if not 0 <= value <= MAX_NUMBER:
+        raise ValueError(f"expected a number from 0 to {MAX_NUMBER}")
+    return float(value)
+
+
+def _count(value: Any) -> int:
+    return int(_number(value))

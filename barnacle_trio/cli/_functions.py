@@ -1,0 +1,63 @@
+"""The command ``functions``, which prints the table of a cluster's remote functions."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from cyclopts import Parameter
+
+from barnacle_trio import NodeName
+from barnacle_trio._node.node import runtime_of
+from barnacle_trio._table.render import render_table
+from . import _console as console
+from ._cluster import open_cluster
+from ._options import ConnectOptions, Flag, Verbose, parse_node_name
+from ._status import NoStatusError, open_status_client
+
+FUNCTIONS_HELP = """SLOTS are those in use and those available. MEDIAN and P95 are run times. They
+cover the last minute, as do ERRORS and GAVE UP (calls that timed out or were cancelled).
+
+A function is marked with ! if a call has waited over 3 s, a call still runs 10 s after its
+cancellation, or its workers have differing signatures.
+
+Exit codes: 0 nothing is marked, 1 no node responded, 3 a function is marked."""
+
+
+async def functions(
+    node: Annotated[str | None, Parameter(show_default=False)] = None,
+    /,
+    *,
+    connection: ConnectOptions = ConnectOptions(),
+    json: Flag = False,
+    verbose: Verbose = 0,
+) -> int:
+    """Show the remote functions of a cluster: who serves them, and how busy and slow they are.
+
+    Args:
+      node: a node that collects the table from its peers. By default, the command itself asks the
+        nodes from BARNACLE_STRATEGY or local-epmd.
+      json: print the table as one JSON object.
+    """
+    console.configure_logging(verbose, long_running=False)
+    peer = None if node is None else parse_node_name(node)
+    table = None if peer is None else await _request_table(peer, connection)
+    if table is None:
+        table = await _collect_table(peer, connection)
+
+    await console.emit(table, *render_table(table), as_json=json)
+    return console.PARTIAL if any(row["problems"] for row in table["functions"]) else console.OK
+
+
+async def _request_table(peer: NodeName, connection: ConnectOptions) -> dict[str, Any] | None:
+    """Return the table that a node has collected, or None if it cannot collect one."""
+    async with open_status_client(peer, connection) as client:
+        try:
+            return await client.read_functions()
+        except NoStatusError:
+            return None
+
+
+async def _collect_table(peer: NodeName | None, connection: ConnectOptions) -> dict[str, Any]:
+    """Collect the table from ``peer`` and its peers, or else from all discovered nodes."""
+    async with open_cluster(peer, connection, whole=True) as local:
+        return await runtime_of(local).function_survey.table()

@@ -1,0 +1,56 @@
+"""The table of functions includes workers of a release that reports nothing."""
+
+import json
+
+import trio
+
+from barnacle_trio import open_node, remote
+from tests.compatibility.releases import MARKS
+from tests.support.beam import COOKIE, unique
+from tests.support.cli_lab import output
+
+pytestmark = MARKS
+
+WORKER = """
+import sys
+from collections.abc import Iterator
+import trio
+from barnacle_trio import open_node, remote
+
+@remote
+def embed(text: str) -> int: ...
+
+@remote
+def tokens() -> Iterator[str]: ...
+
+async def main():
+    async with open_node(sys.argv[1], cookie=sys.argv[2]) as node, trio.open_nursery() as nursery:
+        await nursery.start(node.serve, embed, tokens)
+        print("ready", flush=True)
+
+trio.run(main)
+"""
+
+
+@remote
+def embed(text: str) -> int: ...
+
+
+async def test_released_worker_is_listed_without_numbers(run_version):
+    old = unique("old")
+    async with (
+        run_version("c7e70e4e", WORKER, old, COOKIE) as program,
+        open_node(unique("new"), cookie=COOKIE) as new,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(new.serve, embed)
+        await program.line("ready")
+        await new.connect(old)
+        assert await new.workers(embed) == [new.name, old]
+
+        for arguments in ([], [new.name], [old]):
+            table = json.loads(await output("functions", "--json", *arguments))
+            rows = [(row["name"], row["workers"], row["slots"]) for row in table["functions"]]
+            assert rows == [("embed", [new.name, old], 1), ("tokens", [old], None)], arguments
+            assert table["unreported"] == [old]
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,116 @@
+"""Reports from peers: how they are checked, merged and rendered."""
+
+import json
+
+import pytest
+
+from barnacle_trio._table.merge import merge
+from barnacle_trio._table.render import add_to_snapshot, render_table
+from barnacle_trio._table.report import (
+    MAX_FUNCTIONS,
+    Activity,
+    Declared,
+    Queue,
+    Report,
+    decode_report,
+    encode_report,
+)
+
+EMBED = Declared("embed", "(text: str) -> list[float]", 2)
+BUSY = Activity("embed", 2, 9.8, [(0.201, 90), (1.5, 10)], 1, 2)
+QUEUE = Queue("embed", "web@h", "7.0", 58, 5.8, 10)
+REPORT = Report.create([EMBED], [BUSY], [QUEUE])
+
+
+def test_report_survives_encoding():
+    assert decode_report(encode_report(REPORT, with_declared=True), {}, 10) == REPORT
+    short = encode_report(REPORT, with_declared=False)
+    assert b"float" not in short
+    assert decode_report(short, {REPORT.digest: [EMBED]}, 10) == REPORT
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"declared": None},
+        {"declared": [[1, "", 1]]},
+        {"declared": [EMBED] * (MAX_FUNCTIONS + 1)},
+        {"activity": [BUSY[:3]]},
+        {"activity": [BUSY._replace(rate=float("nan"))]},
+        {"activity": [BUSY._replace(errors=10**400)]},
+        {"activity": [BUSY._replace(run_times=[(1, 1)] * 100)]},
+        {"queues": [QUEUE] * 11},
+        {"queues": [QUEUE._replace(length=-1)]},
+        {"queues": [QUEUE._replace(waited="long")]},
+        {"queues": {}},
+    ],
+)
+def test_malformed_report_is_refused(change):
+    fields = json.loads(encode_report(REPORT, with_declared=True)) | change
+    with pytest.raises(ValueError, match=r"malformed|expected"):
+        decode_report(json.dumps(fields).encode(), {}, 10)
+
+
+def test_shortened_report_keeps_problems():
+    stuck = BUSY._replace(name="stuck", used_slots=1, stuck_calls=1)
+    report = Report.create([], [BUSY, stuck], [QUEUE._replace(waited=1), QUEUE]).shortened(1)
+    assert (report.activity, report.queues, report.is_complete) == ([stuck], [QUEUE], False)
+    assert "too low" in render_table(merge({"a@h": report}, {}))[-1]
+
+
+def test_caller_is_counted_once_and_knows_its_own_queue_best():
+    def waiting(reports):
+        return merge(reports, {})["functions"][0]["waiting"]
+
+    other = Report.create([EMBED], [], [QUEUE, QUEUE._replace(caller="8.0", length=2)])
+    workers = {"a@h": REPORT, "b@h": other}
+    assert waiting(workers) == 60
+    assert waiting({**workers, "web@h": Report.create([], [], [QUEUE._replace(length=3)])}) == 3
+
+
+def test_text_of_table():
+    table = merge({"a@h": REPORT, "b@h": REPORT}, {"old@h": ["embed", "greet"], "beam@h": []})
+    assert render_table(table) == [
+        "  FUNCTION  WORKERS  SLOTS  WAITING  CALLS/S  MEDIAN    P95  ERRORS  GAVE UP  SIGNATURE",
+        "! embed           3    4/4       58       20  201 ms  1.5 s       2       14  "
+        "(text: str) -> list[float]",
+        "  greet           1      -        0        -       -      -       -        0  -",
+        "",
+        "! embed: 58 calls are waiting, for up to 5.8 s: add workers, or raise max_concurrent",
+        "No numbers from old@h: an older release, no response, or answer_status=False.",
+    ]
+
+
+def test_control_characters_do_not_reach_terminal():
+    evil = "x\x1b[2J\n\u202e\x9b"
+    declared = [Declared(evil, evil, 1)]
+    stuck = Activity(evil, 1, 0, [], 0, 0, 1, 11.0, evil)
+    reports = {
+        evil: Report.create(declared, [stuck], []),
+        "b@h": Report.create([declared[0]._replace(signature="(x)")], [], []),
+    }
+    lines = render_table(merge(reports, {f"{evil}@old": [evil]}))
+    assert sum(line.count("[2J") for line in lines) == 8
+    assert all(line.isprintable() for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("level", "text", "new_level", "start"),
+    [
+        ("whole", "All 2 other nodes are up", "needs_you", "Calls"),
+        ("mending", "1 of 3 nodes is missing", "needs_you", "1 of 3 nodes is missing; calls"),
+        ("stopped", "This node is leaving", "stopped", "This node is leaving; calls"),
+    ],
+)
+def test_headline_reports_problems(level, text, new_level, start):
+    snapshot = {"headline": {"level": level, "text": text, "findings": []}}
+    idle = Report.create([EMBED], [], [])
+    assert add_to_snapshot(snapshot, merge({"a@h": idle}, {}))["headline"] == snapshot["headline"]
+
+    other = Report.create([EMBED._replace(signature="(x)")], [BUSY._replace(stuck_calls=1)], [])
+    headline = add_to_snapshot(snapshot, merge({"a@h": REPORT, "b@h": other}, {}))["headline"]
+    assert headline["level"] == new_level
+    assert headline["text"] == (
+        f"{start} of embed are waiting too long; cancelled calls of embed are stuck; "
+        "the signatures of embed differ between workers"
+    )
