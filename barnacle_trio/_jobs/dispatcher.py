@@ -38,6 +38,7 @@ REPORT_INTERVAL = 1.0
 # They get one sooner if the time left that they know is wrong by this fraction.
 DEADLINE_TOLERANCE = 1 / 8
 
+_NOCONNECTION = Atom("noconnection")
 _SYSTEM_LIMIT = Atom("system_limit")
 
 
@@ -503,7 +504,10 @@ class Dispatcher:
 
 def process_down(worker: WorkerLink, reason: Any) -> ProcessDown:
     """Return the error for a job whose worker was lost."""
-    return ProcessDown(reason, f"the worker at {worker.node}")
+    error = ProcessDown(reason, f"the worker at {worker.node}")
+    if worker.is_closing and reason is _NOCONNECTION:
+        error._hint = "it was shutting down, and its grace period ended or was cut short"
+    return error
 
 
 def _load(worker: WorkerLink) -> float:

@@ -196,3 +196,4 @@ async def test_drain_names_the_function_that_outlasts_it(caplog):
     assert "the grace period ended during a call: remote:export, running for " in caplog.text
     assert f"in in_thread ({__file__}:" in caplog.text
     assert errors[0].reason == Atom("noconnection")
+    assert "its grace period ended" in str(errors[0])
