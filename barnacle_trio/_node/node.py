@@ -1145,6 +1145,11 @@ class Node:
             await singleton.run(server, self._runtime.cluster.singletons, at_least)
 
 
+def serving_of(node: Node) -> ServingNode:
+    """Return what `current_node` needs to find a node, for other modules of this package."""
+    return node._serving
+
+
 def runtime_of(node: Node) -> Runtime:
     """Return the internals of a node, for other modules of this package."""
     return node._runtime

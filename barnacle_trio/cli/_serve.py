@@ -6,7 +6,7 @@ import io
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -19,7 +19,7 @@ from cyclopts import Parameter
 
 from barnacle_trio import ConfigurationError, Node, Strategy, epmd, local_epmd, open_barnacle
 from barnacle_trio._formatting import shorten
-from barnacle_trio._node.node import runtime_of
+from barnacle_trio._node.node import runtime_of, serving_of
 from barnacle_trio._remote.function import with_max_concurrent
 from barnacle_trio._remote.handler import Adapter, Handler
 from barnacle_trio._util.anonymous_names import reserve_basename
@@ -107,7 +107,7 @@ def serve(
 
     worker = ModuleWorker(functions, node, discovery, grace, page_options)
     if loop == "asyncio":
-        _run_on_asyncio(worker.run, adapters)
+        _run_on_asyncio(worker, adapters)
     else:
         trio.run(worker.run, adapters)
 
@@ -168,7 +168,9 @@ class ModuleWorker:
     page: PageOptions | None
     _is_serving: bool = False
 
-    async def run(self, adapters: Sequence[Adapter]) -> None:
+    async def run(
+        self, adapters: Sequence[Adapter], on_open: Callable[[Node], object] = lambda _node: None
+    ) -> None:
         """Run the worker. The ``adapters`` are applied to each function's handler, in order."""
         shutdown = Shutdown(self.grace)
 
@@ -183,6 +185,7 @@ class ModuleWorker:
                 nursery.start_soon(abort_start)
                 default_name = f"{reserve_basename('worker')}@127.0.0.1"
                 async with await self.flags.open(default_name) as node:
+                    on_open(node)
                     shutdown.running = runtime_of(node).executors.running
                     await self._serve(node, partial(_adapt, adapters), shutdown)
         finally:
@@ -192,9 +195,12 @@ class ModuleWorker:
         def is_ready() -> bool:
             return self._is_serving and not shutdown.requested.is_set()
 
-        async def serve_functions(*, task_status: trio.TaskStatus[None]) -> None:
+        async def serve_functions(  # noqa: ASYNC128 - task_status is forwarded
+            *, task_status: trio.TaskStatus[None]
+        ) -> None:
             server = runtime_of(node).function_server
-            await server.serve(self.functions, adapt, task_status=task_status)
+            with serving_of(node).as_current():
+                await server.serve(self.functions, adapt, task_status=task_status)
             shutdown.request()  # The program may have drained the node itself.
 
         async with (
@@ -225,16 +231,22 @@ def _adapt(adapters: Iterable[Adapter], handler: Handler) -> Handler:
     return handler
 
 
-def _run_on_asyncio(
-    run: Callable[[Sequence[Adapter]], Awaitable[None]], adapters: Sequence[Adapter]
-) -> None:
+def _run_on_asyncio(worker: ModuleWorker, adapters: Sequence[Adapter]) -> None:
     import asyncio
 
     from barnacle_trio import aio
+    from barnacle_trio.aio._guest import open_guest
+    from barnacle_trio.aio._objects import wrap
     from barnacle_trio.aio._remote import handled_on_asyncio
 
     async def main() -> None:
-        await aio.run(run, [*adapters, partial(handled_on_asyncio, asyncio.get_running_loop())])
+        async with open_guest() as guest:
+            # Wrapping the node creates the proxy that `current_node` returns in asyncio tasks.
+            await aio.run(
+                worker.run,
+                [*adapters, partial(handled_on_asyncio, guest.loop)],
+                on_open=partial(wrap, guest=guest),
+            )
 
     asyncio.run(main())
 
@@ -276,7 +288,9 @@ def _apply_limits(functions: Iterable[Function], limits: dict[str, int]) -> list
 def _configure_logging(verbosity: int, *, expects_peers: bool) -> None:
     """Log to standard error, with tracebacks, unless the user's module has set up logging."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    if not expects_peers:  # A single worker is normal, because hidden callers do not count as peers.
+    if (
+        not expects_peers
+    ):  # A single worker is normal, because hidden callers do not count as peers.
         logging.getLogger("barnacle_trio.barnacle").addFilter(
             lambda record: getattr(record, "barnacle.event", None) != "alone"
         )

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from barnacle_trio import remote
+from barnacle_trio import blocking, current_node, remote
 
 
 @dataclass
@@ -97,6 +97,16 @@ async def sleep_on_trio() -> None:
 async def loop_name() -> str:
     await asyncio.sleep(0)
     return type(asyncio.current_task()).__name__
+
+
+@remote
+async def move_twice(point: Point) -> Point:
+    return await current_node().run(move, await current_node().run(move, point))
+
+
+@remote
+def move_from_thread(point: Point) -> Point:
+    return blocking.current_client().run(move_twice, point)
 
 
 @remote

@@ -255,6 +255,13 @@ async def test_async_functions_run_on_asyncio(caller):
         assert await caller.run(served.loop_name.options(node=worker.name)) == "Task"
 
 
+@pytest.mark.parametrize("loop", LOOPS)
+async def test_functions_can_call_each_other(caller, loop):
+    async with serving(MODULE, "--loop", loop) as worker:
+        function = served.move_from_thread.options(node=worker.name)
+        assert await caller.run(function, served.Point(0)) == served.Point(2)
+
+
 async def test_max_concurrent(caller, gate):
     async with (
         serving(MODULE, "--max-concurrent", "wait_in_thread=2") as worker,
