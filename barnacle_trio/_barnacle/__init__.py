@@ -4,7 +4,7 @@ Start with `barnacle.py`: it has the nursery and its tasks, the cancel scopes fo
 shutdown, and the call of the restart loop, `_supervisor.run_with_restarts`. Then read
 `Poller.run_round` in `poller.py`, which is one round from top to bottom.
 
-Decisions are made in a core without I/O, and carried out by the tasks around it:
+Decisions are kept apart from the tasks that carry them out:
 
 ======================  ==============================  =====================
 question                decided in                      carried out in

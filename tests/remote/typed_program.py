@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, assert_type
 
-from barnacle_trio import Job, Node, remote
+from barnacle_trio import Job, Node, NodeName, barnacle_child, merge, open_barnacle, remote
 
 
 @remote
@@ -57,3 +57,14 @@ async def main(node: Node, untyped: Job) -> None:
     await node.run(len, "a")  # error
     node.stream(tokens, 7)  # error
     node.run_many(price, [7])  # error
+
+
+def from_settings(local: NodeName) -> list[str]:
+    return [local]
+
+
+async def discover(node: Node) -> None:
+    open_barnacle(from_settings, node)
+    barnacle_child(from_settings, node, prune="auto")
+    await merge(from_settings)(node.name)
+    barnacle_child(from_settings, node, prune="some")  # error
