@@ -79,6 +79,7 @@ class RemoteStream:
         self._shape = shape
 
         self._deadline = inf
+        self._start_deadline = inf
         self._span: Any = None
         self._retries_left = options.retries
         self._last_loss: ProcessDown | None = None
@@ -89,9 +90,10 @@ class RemoteStream:
         self._receive_lock = trio.Lock()
 
     async def start(self) -> None:
-        """Queue the stream, and wait until some worker serves the function."""
+        """Queue the stream, and wait for a worker; see `StreamAttempt.wait_for_worker`."""
         self._host.check_open()
         self._deadline = trio.current_time() + self._options.timeout
+        self._start_deadline = trio.current_time() + self._options.start_timeout
         self._span = start_client_span(self._definition.name, self._request)
         # The term may share memory with arguments that the caller changes before a retry.
         limits = self._host.processes.signals.limits
@@ -202,12 +204,20 @@ class RemoteStream:
     async def _submit(self) -> StreamAttempt:
         await trio.lowlevel.checkpoint_if_cancelled()
         self._host.check_open()
-        # The submitter must not repeat the job, because it cannot know whether items have arrived.
-        options = replace(self._options, retries=0)
+        options = self._attempt_options()
         attempt = StreamAttempt(self._caller, self._definition, options, self._request, self._shape)
         self._attempt = attempt
         await attempt.submit(self._deadline)
         return attempt
+
+    def _attempt_options(self) -> CallOptions:
+        now = trio.current_time()
+        # `Overloaded` promises that the generator has not run, which is unknown after a loss.
+        start_timeout = inf if self._last_loss else max(self._start_deadline - now, 0)
+        # The submitter must not repeat the job, because it cannot know whether items have arrived.
+        return replace(
+            self._options, timeout=self._deadline - now, start_timeout=start_timeout, retries=0
+        )
 
     def _drop_attempt(self) -> None:
         if self._attempt is not None:

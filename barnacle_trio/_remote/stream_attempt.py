@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from math import inf
 from typing import Any
 
 import outcome
@@ -70,13 +71,22 @@ class StreamAttempt:
             await self._host.nursery.start(self._run_job, name=f"stream {self._definition.name}")
 
     async def wait_for_worker(self) -> None:
-        """Wait until some worker serves the function, even if it has no free slot."""
-        group = group_of(self._definition)
-        with self._until_settled:
-            changes = self._host.groups.scope(GROUP_SCOPE).changes(group)
-            while not self._caller.directory.servers(group, self._options.node):
-                await anext(changes)
-        if self._error is not None:
+        """Wait until some worker serves the function, even if it has no free slot.
+
+        With a ``start_timeout``, wait for the slot too, so that a web application learns of an
+        overload before it begins its response.
+        """
+        if self._options.start_timeout < inf:
+            await self._is_settled.wait()
+        else:
+            group = group_of(self._definition)
+            with self._until_settled:
+                changes = self._host.groups.scope(GROUP_SCOPE).changes(group)
+                while not self._caller.directory.servers(group, self._options.node):
+                    await anext(changes)
+
+        # What a worker has done to the stream is left to the first read, which may try again.
+        if self._error is not None and type(self._error) not in (ProcessDown, RemoteError):
             raise self._error
 
     async def wait_for_reader(self) -> StreamReader:

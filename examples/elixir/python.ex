@@ -131,6 +131,8 @@ defmodule Python do
   @max_timeout_ms 2 ** 32 - 1
   @max_streams 1000
   @no_limit 2 ** 40
+  # With a window of one byte, all items of a stream arrive as replies.
+  @window 1
 
   # With either of these messages, a worker promises that it will not run the job.
   @not_started [{:returned, [@job_id]}, {:closing, []}]
@@ -175,6 +177,7 @@ defmodule Python do
   Returns a lazy stream of the items that a remote generator yields.
 
   The generator runs each time the stream is enumerated, and is closed when the enumeration stops.
+  It waits for its turn like a call.
   An error is raised as in `run!/4`, after the items before it.
 
   The options are those of `run/4`. `:timeout` covers the whole enumeration, and `:retries` applies
@@ -185,7 +188,10 @@ defmodule Python do
     call = new_call(function, args, keywords, options)
 
     Stream.resource(
-      fn -> {start_helper(fn -> open_stream(call) end, deadline(call.timeout)), []} end,
+      fn ->
+        deadline = deadline(call.timeout)
+        {start_helper(fn -> open_stream(call, deadline) end, deadline), []}
+      end,
       &next_item(&1, call),
       fn {helper, _items} -> stop_helper(helper) end
     )
@@ -239,16 +245,21 @@ defmodule Python do
     raise ArgumentError, "expected #{inspect(key)} to be #{expected}, got: #{inspect(value)}"
   end
 
-  defp submit(call, deadline) do
-    job = %{
-      argument: call.argument,
-      workers: fn -> {members(call, {:barnacle_jobs, @version, call.name}), []} end,
+  defp new_job(argument, workers, deadline) do
+    %{
+      argument: argument,
+      workers: workers,
       delay: @min_delay_ms,
       alone: false,
       # Without a grant, a worker that is already gone could use up the only attempt.
       needs_grant: true,
       deadline: deadline
     }
+  end
+
+  defp submit(call, deadline) do
+    workers = fn -> {members(call, {:barnacle_jobs, @version, call.name}), []} end
+    job = new_job(call.argument, workers, deadline)
 
     case in_helper(fn -> offer(job) end, deadline) do
       {:ok, result} -> {:ok, result}
@@ -270,16 +281,64 @@ defmodule Python do
 
   defp use_retry(call), do: %{call | retries: call.retries - 1}
 
-  defp open_stream(call) do
-    server = find_server(fn -> members(call, {:stream, call.name}) end)
-    ref = make_ref()
+  # A stream is a job that names its reader. The job needs a process of its own, which answers the
+  # grants of other workers while this one reads.
+  defp open_stream(call, deadline) do
+    {reader, ref} = {self(), make_ref()}
+    argument = Map.put(call.argument, :reader, {reader, ref, @window, @no_limit, @no_limit})
+    job = new_job(argument, fn -> stream_workers(call) end, deadline)
+    spawn_link(fn -> send(reader, {:job, ref, offer(job)}) end)
 
-    # The long form of `:open` asks for the details of exceptions. With a window of one byte, all
-    # items arrive as replies.
-    case request(server, {:open, ref, call.argument, 1, @no_limit, @no_limit}) do
-      {:refused, _reason} -> open_stream(call)
-      {:lost, _reason} when call.retries > 0 -> open_stream(use_retry(call))
+    {server, reply} =
+      receive do
+        {^ref, {:started, server}} -> {server, await_first_reply(server, ref)}
+        {:job, ^ref, :busy} -> open_legacy_stream(call, ref)
+        {:job, ^ref, {:ok, {:error, :noproc}}} -> {nil, {:refused, :noproc}}
+        {:job, ^ref, {:ok, {:error, reason}}} -> {nil, {:failed, reason, %{}}}
+        {:job, ^ref, {:error, reason, metadata, worker}} -> {worker, {:failed, reason, metadata}}
+        {:job, ^ref, {:lost, reason, worker}} -> {worker, {:lost, reason}}
+      end
+
+    case reply do
+      {:refused, _reason} -> open_stream(call, deadline)
+      {:lost, _reason} when call.retries > 0 -> open_stream(use_retry(call), deadline)
       reply -> read_stream(reply, call, server, ref)
+    end
+  end
+
+  defp await_first_reply(server, ref) do
+    monitor = Process.monitor(server)
+
+    receive do
+      {^ref, reply} -> parse_reply(reply)
+      {:job, ^ref, {:lost, reason, _worker}} -> {:lost, reason}
+      {:DOWN, ^monitor, _, _, reason} -> {:lost, reason}
+    end
+  end
+
+  # Older releases have a stream server, but no job worker.
+  defp stream_workers(call) do
+    queued = members(call, {:barnacle_jobs, @version, :"remote-stream:#{call.function}"})
+    nodes = Enum.map(queued, &node/1)
+    {current, legacy} = Enum.split_with(members(call, {:stream, call.name}), &(node(&1) in nodes))
+    {queued, free_legacy_servers(legacy, current)}
+  end
+
+  # A legacy server probably has a free slot if it is idle, or has fewer streams than the others.
+  defp free_legacy_servers([], _current), do: []
+
+  defp free_legacy_servers(legacy, current) do
+    limit = current |> loads() |> Enum.map(&elem(&1, 1)) |> Enum.min(fn -> @no_limit + 1 end)
+    for {server, load} <- loads(legacy), load < max(limit, 1), do: server
+  end
+
+  defp open_legacy_stream(call, ref) do
+    case stream_workers(call) do
+      {_queued, [server | _]} ->
+        {server, request(server, {:open, ref, call.argument, @window, @no_limit, @no_limit})}
+
+      {_queued, []} ->
+        {nil, {:refused, :busy}}
     end
   end
 
@@ -307,19 +366,24 @@ defmodule Python do
     :exit, {{:nodedown, _node}, _call} -> {:lost, :noconnection}
     :exit, {reason, _call} -> {:lost, reason}
   else
-    items when is_list(items) ->
-      {:items, items}
+    reply -> parse_reply(reply)
+  end
 
-    :done ->
-      :done
+  defp parse_reply(items) when is_list(items), do: {:items, items}
+  defp parse_reply(:done), do: :done
 
-    # The details of an exception arrive before the reply. A refusal has none.
-    {_kind, reason} ->
-      receive do
-        {{:failure, failure}, []} -> {:failed, reason, %{failure: failure}}
-      after
-        0 -> if reason == :draining, do: {:refused, reason}, else: {:failed, reason, %{}}
-      end
+  # The details of an exception arrive before the reply. The server's own errors have none.
+  defp parse_reply({_kind, reason}) do
+    receive do
+      {{:failure, failure}, []} -> {:failed, reason, %{failure: failure}}
+    after
+      0 ->
+        case reason do
+          :draining -> {:refused, reason}
+          :stream_cancelled -> {:lost, reason}
+          _other -> {:failed, reason, %{}}
+        end
+    end
   end
 
   defp error(_call, _reason, %{failure: failure}, worker) do
@@ -448,20 +512,24 @@ defmodule Python do
     )
   end
 
-  defp find(name) when is_atom(name), do: find_server(fn -> :pg.get_members({:stream, name}) end)
-  defp find(server), do: server
-
-  defp find_server(list_servers) do
-    loads = for server <- Enum.take_random(list_servers.(), 20), do: {server, load(server)}
-
-    case Enum.reject(loads, &match?({_server, :unavailable}, &1)) do
+  defp find(name) when is_atom(name) do
+    case loads(:pg.get_members({:stream, name})) do
       [] ->
         Process.sleep(50)
-        find_server(list_servers)
+        find(name)
 
-      available ->
-        available |> Enum.min_by(&elem(&1, 1)) |> elem(0)
+      [{server, _load} | _] ->
+        server
     end
+  end
+
+  defp find(server), do: server
+
+  # Returns the available servers with their numbers of open streams, the least busy one first.
+  defp loads(servers) do
+    for(server <- Enum.take_random(servers, 20), do: {server, load(server)})
+    |> Enum.reject(&match?({_server, :unavailable}, &1))
+    |> Enum.sort_by(&elem(&1, 1))
   end
 
   # A draining server reports more than the maximum. It may end before it can refuse the stream.

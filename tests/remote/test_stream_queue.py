@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from barnacle_trio import Atom, ProcessDown, RemoteError, remote
+from barnacle_trio import Atom, Overloaded, ProcessDown, RemoteError, remote
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
 
@@ -103,6 +103,49 @@ async def test_stream_that_is_left_while_it_waits_never_starts(autojump_clock):
             await trio.sleep(1)
         assert await read(caller, sleeper.function, 2) == [0, 2]
     assert sleeper.starts == {5: 0, 2: 1}
+
+
+async def test_start_timeout_sheds_a_waiting_stream(autojump_clock):
+    sleeper = Sleeper()
+    impatient = sleeper.function.options(start_timeout=2)
+    async with open_cluster(sleeper.function) as (caller, _):
+        async with caller.stream(impatient, 5) as items:
+            with pytest.raises(Overloaded, match=r"sleep\(\) within 2 s"):
+                async with caller.stream(impatient, 1):
+                    pass
+            assert [item async for item in items] == [0, 5]
+        assert await read(caller, impatient, 3) == [0, 3]
+    assert sleeper.starts == {5: 0, 3: 5}
+
+
+async def test_stream_that_was_lost_is_not_shed(autojump_clock, nursery):
+    @remote
+    async def late() -> AsyncIterator[int]:
+        await trio.sleep(5)
+        yield 1
+
+    async def interrupt():
+        await trio.sleep(1)
+        await caller.disconnect(ONE)
+        await trio.sleep(10)
+        await caller.connect(ONE)
+
+    async with open_cluster(late) as (caller, _):
+        nursery.start_soon(interrupt)
+        assert await read(caller, late.options(start_timeout=2, retries=1)) == [1]
+
+
+async def test_waiting_stream_dials_its_node_again(autojump_clock):
+    sleeper = Sleeper()
+    pinned = sleeper.function.options(node=ONE)
+    async with (
+        open_cluster(sleeper.function) as (caller, _),
+        caller.stream(pinned, 100) as running,
+        caller.stream(pinned, 1) as waiting,
+    ):
+        await anext(running)
+        await caller.disconnect(ONE)
+        assert [item async for item in waiting] == [0, 1]
 
 
 async def test_items_that_arrived_unread_prevent_a_retry(autojump_clock):
