@@ -15,6 +15,7 @@ from barnacle_trio._errors import BarnacleError, ConnectError, ProcessDown, Proc
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._names import NodeName
+from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio._util.validation import check_count, check_seconds
 from barnacle_trio.distribution._processes.groups import Scope
 from barnacle_trio.distribution._processes.inbox import NORMAL, Down, NodeLeft
@@ -34,7 +35,6 @@ from .slots import slot_released
 
 logger = logging.getLogger("barnacle_trio.messages")
 
-MAX_LISTED_NAMES = 20  # In the warning that no node serves a name.
 # The answer to a grant repeats its number, which must fit into `protocol.ENVELOPE_BYTES`.
 MAX_GRANT_NUMBER_BITS = 64
 
@@ -454,16 +454,9 @@ class Submitter:
 
     def _log_no_worker(self) -> None:
         groups = self._scope.names()
-        names = sorted(shorten(group.name) for group in groups if isinstance(group, Atom))
-        served_names_text = ", ".join(names[:MAX_LISTED_NAMES]) or "none"
-        if len(names) > MAX_LISTED_NAMES:
-            served_names_text += ", ..."
-
-        logger.warning(
-            "jobs named %s are waiting, but no connected node serves that name (served: %s)",
-            safe_repr(self._name),
-            served_names_text,
-        )
+        names = [shorten(group.name) for group in groups if isinstance(group, Atom)]
+        problem = describe_unserved("that name", names)
+        logger.warning("jobs named %s are waiting, but %s", safe_repr(self._name), problem)
 
     def _send(self, worker: WorkerLink, command: tuple[Any, ...]) -> None:
         if worker not in self._sessions:

@@ -12,6 +12,7 @@ from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
 from barnacle_trio._jobs.protocol import SCOPE, plain_group
 from barnacle_trio._streams.protocol import stream_group
 from barnacle_trio._util.logs import RateLimitedLogger
+from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.etf import Atom, Pid
 from .function import CallOptions, Definition
@@ -20,7 +21,6 @@ from .versions import Versions
 
 logger = logging.getLogger("barnacle_trio.messages")
 
-MAX_LISTED_NAMES = 20
 NOPROC = Atom("noproc")
 
 
@@ -81,11 +81,10 @@ class Directory:
         if self.servers(group_of(definition), node):
             return f"{node or 'every node that serves it'} is draining or overloaded"
 
-        subject = "no connected node serves it" if node is None else f"{node} does not serve it"
-        difference = self.versions.describe_difference(definition, node)
-        return f"{subject} (served: {self._list_served(node)}){difference}"
+        problem = describe_unserved("it", self._served_names(node), node)
+        return problem + self.versions.describe_difference(definition, node)
 
-    def _list_served(self, node: str | None) -> str:
+    def _served_names(self, node: str | None) -> list[str]:
         names = []
         for group in self._groups.scope(SCOPE).names():
             match group:
@@ -97,8 +96,4 @@ class Directory:
                     continue
             if name.startswith(NAME_PREFIX) and self.servers(group, node):
                 names.append(shorten(name.removeprefix(NAME_PREFIX)) + kind)
-
-        names.sort()
-        if len(names) > MAX_LISTED_NAMES:
-            names[MAX_LISTED_NAMES:] = ["..."]
-        return ", ".join(names) or "none"
+        return names

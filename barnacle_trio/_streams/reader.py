@@ -18,6 +18,7 @@ from barnacle_trio._execution.item_buffer import MAX_BUFFER_BYTES
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.logs import RateLimitedLogger
+from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.mailbox import Mailbox
@@ -42,7 +43,6 @@ logger = logging.getLogger("barnacle_trio.messages")
 MAX_POLLED_SERVERS = 20  # Servers that are asked for their number of open streams.
 POLL_TIMEOUT = 0.5  # Seconds to wait for their replies.
 NO_SERVER_WARNING_DELAY = 5.0  # Seconds without a server after which that is logged.
-_MAX_LOGGED_NAMES = 10
 _INTERRUPTIONS = (DRAINING, CANCELLED)  # Errors of the server, not of the generator.
 
 
@@ -235,11 +235,8 @@ class StreamLocator:
         with trio.move_on_after(NO_SERVER_WARNING_DELAY):
             return await wait()
 
-        self._log.warning(
-            "no connected node serves the stream %s, so its reader is waiting. Served streams: %s",
-            shorten(name),
-            self._list_served_streams(),
-        )
+        problem = describe_unserved(f"the stream {shorten(name)}", self._served_names())
+        self._log.warning("a reader is waiting, but %s", problem)
         return await wait()
 
     def _draining_local_servers(self, name: str) -> list[Pid]:
@@ -247,10 +244,10 @@ class StreamLocator:
         members = self._groups.scope(GROUP_SCOPE).members(draining_group(name))
         return [pid for pid in members if pid.node.name == self._local]
 
-    def _list_served_streams(self) -> str:
+    def _served_names(self) -> list[str]:
         names = []
         for group in self._groups.scope(GROUP_SCOPE).names():
             match group:
                 case (Atom("stream"), Atom(name)):
                     names.append(shorten(name))
-        return ", ".join(sorted(names)[:_MAX_LOGGED_NAMES]) or "none"
+        return names

@@ -515,6 +515,33 @@ async def test_timeout_covers_waiting(node, elixir, nursery):
     assert sleepers.started == 1
 
 
+async def test_waiting_stream_goes_to_a_new_worker(node, elixir, nursery):
+    @remote(max_concurrent=1)
+    async def endless() -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep_forever()
+
+    await nursery.start(node.serve, endless)
+    async with (
+        node.stream(endless) as running,
+        open_node(unique("second"), cookie=COOKIE) as second,
+        serving(second, endless),
+    ):
+        await anext(running)
+        await elixir.check("""
+            Shell.wait_for_members({:stream, :"remote:endless"}, 1)
+            read = fn -> :persistent_term.put(:items, Enum.take(Python.run_stream(:endless), 1)) end
+            Process.register(spawn(read), :waiting_reader)
+            Process.sleep(100)
+        """)
+        await second.connect(elixir.name)
+        await elixir.check("""
+            monitor = Process.monitor(:waiting_reader)
+            assert_receive {:DOWN, ^monitor, _, _, _}, 30_000
+            assert :persistent_term.get(:items) == [1]
+        """)
+
+
 async def test_ending_the_caller_cancels_the_call(node, elixir):
     sleepers = Sleepers()
     async with serving(node, *sleepers.functions):

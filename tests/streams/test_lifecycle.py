@@ -191,7 +191,7 @@ async def test_missing_server_is_logged(a, b, nursery, autojump_clock, caplog):
     async def serve_later():
         await trio.sleep(6)
         assert "no connected node serves the stream 'tokns'" in caplog.text
-        assert "Served streams: 'tokens'" in caplog.text
+        assert "(served: 'tokens')" in caplog.text
         await b.serve_stream("tokns", count)
 
     await a.connect(B)
