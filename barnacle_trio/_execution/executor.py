@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 import trio
 
-from barnacle_trio._util.user_code import run_in_disposable_task
+from .disposable_task import run_in_disposable_task
 from .failure import Failure
 from .item_buffer import ItemBuffer
 from .running import track_coroutine

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import trio
 
-from barnacle_trio._util.user_code import run_in_disposable_task
+from .disposable_task import run_in_disposable_task
 
 TIME_SLICE = 0.001  # Seconds for which a task handles queued work before it lets other tasks run.
 MAX_IDLE_TASKS = 100

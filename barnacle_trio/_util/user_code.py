@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, TypeVar
 
-import outcome
 import trio
 
-from .interrupts import find_interrupt
-
 logger = logging.getLogger("barnacle_trio.barnacle")
-
-T = TypeVar("T")
 
 # Seconds between the end of a drain and raising an error in the tasks that are still waiting. The
 # delay gives the program time to cancel those tasks first.
@@ -79,37 +72,3 @@ class Contained(Exception):
 
     def __repr__(self) -> str:
         return repr(self.error)
-
-
-@trio.lowlevel.enable_ki_protection
-async def run_in_disposable_task(function: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Run an async function in a child task, and return its result or raise its exception.
-
-    User code can leave a nursery open, for example in an unfinished async generator. Trio only
-    recovers from that when the task exits, and then fails the task's parent nursery. This function
-    ignores that error. A task with a leaked nursery should therefore return as soon as it can.
-
-    The `KeyboardInterrupt` of Ctrl-C is raised without an exception group around it.
-    """
-    outcomes: list[outcome.Outcome[T]] = []
-    name = trio.lowlevel.current_task().name
-    try:
-        try:
-            async with trio.open_nursery() as nursery:  # noqa: ASYNC112 - the task is the purpose
-                nursery.start_soon(_capture, outcomes, function, args, name=name)
-        except ExceptionGroup:
-            pass  # The function's own exception is in `outcomes`, so this one is Trio's.
-
-        return outcomes.pop().unwrap()
-    except BaseExceptionGroup as group:
-        interrupt = find_interrupt(group)
-        if interrupt is None:
-            raise
-        raise interrupt from None
-
-
-@trio.lowlevel.enable_ki_protection
-async def _capture(
-    outcomes: list[outcome.Outcome[T]], function: Callable[..., Awaitable[T]], args: Any
-) -> None:
-    outcomes.append(await outcome.acapture(function, *args))

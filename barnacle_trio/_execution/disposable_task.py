@@ -1,0 +1,47 @@
+"""Runs user code in a task that is thrown away afterwards, with whatever the code left open."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+import outcome
+import trio
+
+from barnacle_trio._util.interrupts import find_interrupt
+
+T = TypeVar("T")
+
+
+@trio.lowlevel.enable_ki_protection
+async def run_in_disposable_task(function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    """Run an async function in a child task, and return its result or raise its exception.
+
+    User code can leave a nursery open, for example in an unfinished async generator. Trio only
+    recovers from that when the task exits, and then fails the task's parent nursery. This function
+    ignores that error. A task with a leaked nursery should therefore return as soon as it can.
+
+    The `KeyboardInterrupt` of Ctrl-C is raised without an exception group around it.
+    """
+    outcomes: list[outcome.Outcome[T]] = []
+    name = trio.lowlevel.current_task().name
+    try:
+        try:
+            async with trio.open_nursery() as nursery:  # noqa: ASYNC112 - the task is the purpose
+                nursery.start_soon(_capture, outcomes, function, args, name=name)
+        except ExceptionGroup:
+            pass  # The function's own exception is in `outcomes`, so this one is Trio's.
+
+        return outcomes.pop().unwrap()
+    except BaseExceptionGroup as group:
+        interrupt = find_interrupt(group)
+        if interrupt is None:
+            raise
+        raise interrupt from None
+
+
+@trio.lowlevel.enable_ki_protection
+async def _capture(
+    outcomes: list[outcome.Outcome[T]], function: Callable[..., Awaitable[T]], args: Any
+) -> None:
+    outcomes.append(await outcome.acapture(function, *args))
