@@ -100,7 +100,7 @@ class RemoteStream:
         self._request = {key: pre_encode(term, limits) for key, term in self._request.items()}
 
         with trio.move_on_at(self._deadline):
-            attempt = await self._submit()
+            attempt = await self._submit(self._options)
             await attempt.wait_for_worker()
             return
         raise self._timeout_error()
@@ -172,7 +172,7 @@ class RemoteStream:
 
     async def _receive_with_retries(self) -> Any:
         while not self._is_closed:
-            attempt = self._attempt or await self._submit()
+            attempt = self._attempt or await self._submit(self._remaining_options())
             try:
                 reader = attempt.reader or await attempt.wait_for_reader()
                 item = await reader.__anext__()
@@ -201,23 +201,22 @@ class RemoteStream:
                 return item
         raise self._closed_error()
 
-    async def _submit(self) -> StreamAttempt:
+    async def _submit(self, options: CallOptions) -> StreamAttempt:
         await trio.lowlevel.checkpoint_if_cancelled()
         self._host.check_open()
-        options = self._attempt_options()
+        # The submitter must not repeat the job, because it cannot know whether items have arrived.
+        options = replace(options, retries=0)
         attempt = StreamAttempt(self._caller, self._definition, options, self._request, self._shape)
         self._attempt = attempt
         await attempt.submit(self._deadline)
         return attempt
 
-    def _attempt_options(self) -> CallOptions:
+    def _remaining_options(self) -> CallOptions:
+        """Return the options for a further attempt, with the time that is left."""
         now = trio.current_time()
         # `Overloaded` promises that the generator has not run, which is unknown after a loss.
         start_timeout = inf if self._last_loss else max(self._start_deadline - now, 0)
-        # The submitter must not repeat the job, because it cannot know whether items have arrived.
-        return replace(
-            self._options, timeout=self._deadline - now, start_timeout=start_timeout, retries=0
-        )
+        return replace(self._options, timeout=self._deadline - now, start_timeout=start_timeout)
 
     def _drop_attempt(self) -> None:
         if self._attempt is not None:
