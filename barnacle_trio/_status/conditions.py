@@ -15,7 +15,7 @@ from types import MappingProxyType
 from typing import get_args
 
 from barnacle_trio._events import DownReason
-from barnacle_trio._formatting import one_line as one_line
+from barnacle_trio._formatting import one_line
 from barnacle_trio._names import NodeName
 from .flapping import describe_flapping
 from .model import BarnacleInfo, Condition, Headline, Level, PeerStatus, StatusFinding

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from barnacle_trio._events import DownReason, PeerState
+from barnacle_trio._formatting import one_line
 from barnacle_trio._names import NodeName
 from barnacle_trio._transport import unwrap_transport
 from .conditions import (
@@ -25,7 +26,6 @@ from .conditions import (
     condition_of,
     describe_change,
     format_duration,
-    one_line,
 )
 from .flapping import MIN_FLAP_LOSSES, LossSeries, describe_flapping
 from .journal import Journal
