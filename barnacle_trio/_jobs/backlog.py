@@ -5,63 +5,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
-from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
 
-from .backpressure import Backpressure
 from .fair_queue import DeadlineQueue
-from .job import Job
-from .protocol import BacklogReport, Payload
-from .routing import WorkerLink
-
-
-class RetryPolicy(NamedTuple):
-    """How long an attempt at a job may take, and how often the job is attempted again."""
-
-    timeout: float = math.inf
-    retries: int = 0  # After an exception or a timeout.
-    retries_after_loss: int = 9
-
-
-class JobOwner(Protocol):
-    """A caller that waits for jobs. No method may call back into the dispatcher."""
-
-    def job_sent(self, job: PendingJob) -> None:
-        """Called when one of this owner's jobs has been sent to a worker."""
-
-    def job_done(self, job: PendingJob, result: Job, size: int) -> None:
-        """Receive the final result of a job. ``size`` is the result's encoded size in bytes."""
-
-
-@dataclass(eq=False, slots=True)
-class PendingJob:
-    """A job that has no final result yet."""
-
-    owner: JobOwner
-    lane: object  # The job's sub-queue in the `FairQueue`. Lanes are served round-robin.
-    argument: Any
-    payload: Payload  # The encoded argument.
-    policy: RetryPolicy
-    shape: Hashable = None  # Jobs with equal shapes fit the same workers; see `WorkerLink.fit`.
-    parent: Backpressure | None = None  # Of the function that waits for this job.
-    deadline: float = math.inf  # When the result will be too late for its owner.
-
-    queued_at: float = 0.0
-    failures: int = 0
-    losses: int = 0
-    last_loss: Exception | None = None
-    shed_error: Exception | None = None  # The job fails with this if it is returned unstarted.
-    needs_grant: bool = False
-    last_worker: WorkerLink | None = None
-
-    # The current attempt.
-    worker: WorkerLink | None = None
-    attempt: int = 0
-    sent_at: float = 0.0
-
-    @property
-    def is_retry(self) -> bool:
-        return self.last_worker is not None
+from .pending import PendingJob, WorkerLink
+from .protocol import BacklogReport
 
 
 class Backlog:
@@ -77,6 +24,7 @@ class Backlog:
         self._shapes: Counter[Hashable] = Counter()
         self._latest_deadline = -math.inf
         self.length = 0
+        self._jobs_that_may_go_ahead = 0
         self.next_release = math.inf  # Call `release_retries` at this time.
         self.worker_slots = 0  # Of all connected workers. `Backpressure` reads it.
         self.abandoned = 0  # How many jobs were given up while they waited here.
@@ -151,6 +99,11 @@ class Backlog:
         return min(count, limit)
 
     @property
+    def may_go_ahead(self) -> bool:
+        """Whether all waiting jobs may be sent to a worker that has no slot for them yet."""
+        return self._jobs_that_may_go_ahead == self.length
+
+    @property
     def latest_deadline(self) -> float:
         """An upper bound for the deadlines of the waiting jobs, which is usually exact."""
         if self._queue.passed_over == self.length:
@@ -165,6 +118,8 @@ class Backlog:
 
     def _count(self, job: PendingJob, change: int) -> None:
         self.length += change
+        if job.may_go_ahead:
+            self._jobs_that_may_go_ahead += change
         self._shapes[job.shape] += change
         if change > 0:
             self._latest_deadline = max(self._latest_deadline, job.deadline)

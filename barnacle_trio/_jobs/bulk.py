@@ -14,8 +14,8 @@ import trio
 
 from barnacle_trio._util.background import open_background
 from barnacle_trio.etf import EncodeError
-from .backlog import PendingJob, RetryPolicy
 from .job import Job, Result
+from .pending import PendingJob, RetryPolicy
 from .slots import slot_released
 from .submitter import Submitter
 

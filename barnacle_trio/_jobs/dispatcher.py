@@ -12,13 +12,16 @@ from barnacle_trio._errors import ProcessDown, copy_exception
 from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Atom, Pid
 from .averages import MovingAverage
-from .backlog import Backlog, PendingJob
+from .backlog import Backlog
 from .job import Job, JobTimeoutError
+from .pending import PendingJob, ReceivedGrant, WorkerLink
 from .protocol import ENTRY_BYTES, BacklogReport
-from .routing import Prober, ReceivedGrant, Routing, WorkerLink
+from .routing import Prober, Routing
 
-# An argument up to this size is offered to a worker that seems idle, which saves a round trip.
-MAX_OFFER_BYTES = 1024
+# An argument up to this size is offered to a worker that seems idle, which saves a round trip. It
+# must be sent again if the worker returns it.
+MAX_JOB_OFFER_BYTES = 1024
+MAX_CALL_OFFER_BYTES = 65 * 1024
 # Seconds for which a retried job waits for a different worker before it may go to the same one.
 OTHER_WORKER_TIMEOUT = 0.05
 # Seconds for which a worker gets no jobs after it refused a gen_server call.
@@ -47,6 +50,9 @@ class DispatcherOutput(Protocol):
 
     def send_reserve(self, worker: WorkerLink) -> None:
         """Tell a worker how many jobs are ready for it. That number is ``worker.reserved``."""
+
+    def send_ahead(self, worker: WorkerLink) -> None:
+        """Tell a worker whether it may send advance grants. That is ``worker.sends_ahead``."""
 
     def send_backlog(self, worker: WorkerLink, report: BacklogReport) -> None:
         """Tell a worker how many calls are waiting, and how much time they have left."""
@@ -88,6 +94,7 @@ class Dispatcher:
         self._output = output
         self._is_nested = is_nested
         self._is_for_calls = is_for_calls
+        self._max_offer_bytes = MAX_CALL_OFFER_BYTES if is_for_calls else MAX_JOB_OFFER_BYTES
         self.workers: dict[Pid, WorkerLink] = {}
         self.backlog = Backlog()
         self.capacity = 0  # Of all workers together.
@@ -113,6 +120,8 @@ class Dispatcher:
     def add(self, job: PendingJob, now: float) -> None:
         """Queue a new job."""
         job.queued_at = now
+        if len(job.payload) > self._max_offer_bytes:
+            job.may_go_ahead = False
         self.backlog.add(job)
 
     def cancel(self, job: PendingJob) -> None:
@@ -217,6 +226,7 @@ class Dispatcher:
                 self._abandon(job, job.shed_error)
             else:
                 job.needs_grant = True
+                job.may_go_ahead = False
                 self.backlog.add(job, first=True)
 
     def closing(self, worker: WorkerLink, held: set[int]) -> None:
@@ -229,6 +239,7 @@ class Dispatcher:
         """Handle the end of the session with a worker, and the loss of all its jobs."""
         worker.reserved = 0
         worker.reported_deadline = math.inf
+        worker.sends_ahead = False
         worker.has_replied = False
         worker.grants.clear()
         self.back_off(worker, now, is_lost=True)
@@ -289,7 +300,7 @@ class Dispatcher:
             jobs = self._take_for_grant(worker, grant, now) if worker.slots else []
             worker.reserved = self._demand(worker, now)
             if worker.reserved:
-                self._report_deadline(worker, now)
+                self._describe_demand(worker, now)
             self._output.send_jobs(worker, grant.number, jobs)
         worker.grants.clear()
 
@@ -303,7 +314,7 @@ class Dispatcher:
 
         while len(jobs) < grant.max_jobs:
             job = self.backlog.next_for(worker, cutoff, accepts)
-            if job is None:
+            if job is None or (grant.is_advance and not job.may_go_ahead):
                 break
             if len(job.payload) > grant.max_bytes:
                 self.backlog.remove(job)
@@ -337,7 +348,7 @@ class Dispatcher:
         while candidates and self.waiting:
             worker = min(candidates, key=_load)
             job = self.backlog.next_for(worker, now, self._routing.filter_for(worker, now))
-            if job is None or (worker.has_queue and not _may_offer(job)):
+            if job is None or (worker.has_queue and not self._may_offer(job)):
                 candidates.remove(worker)
                 continue
 
@@ -352,6 +363,9 @@ class Dispatcher:
             self._output.send_jobs(worker, None, [job])
             if not self._seems_free(worker):
                 candidates.remove(worker)
+
+    def _may_offer(self, job: PendingJob) -> bool:
+        return not job.needs_grant and len(job.payload) <= self._max_offer_bytes
 
     def _seems_free(self, worker: WorkerLink) -> bool:
         if worker.has_queue:
@@ -368,7 +382,7 @@ class Dispatcher:
             if not worker.has_queue or not (demand := self._demand(worker, now)):
                 continue
 
-            self._report_deadline(worker, now)
+            self._describe_demand(worker, now)
             if demand > worker.reserved:
                 worker.reserved = demand
                 self._output.send_reserve(worker)
@@ -380,8 +394,12 @@ class Dispatcher:
         limit = max(worker.slots, worker.capacity)
         return self.backlog.count_for(worker, limit, self._routing.filter_for(worker, now))
 
-    def _report_deadline(self, worker: WorkerLink, now: float) -> None:
-        """Keep a worker informed of how urgent the waiting calls are, with few messages."""
+    def _describe_demand(self, worker: WorkerLink, now: float) -> None:
+        """Tell a worker what has changed about the waiting calls, other than their number."""
+        if worker.sends_ahead != self.backlog.may_go_ahead:
+            worker.sends_ahead = not worker.sends_ahead
+            self._output.send_ahead(worker)
+
         deadline = self.backlog.latest_deadline
         tolerance = 0 if deadline == math.inf else max(deadline - now, 0) * DEADLINE_TOLERANCE
         if not deadline - tolerance <= worker.reported_deadline <= deadline + tolerance:
@@ -443,6 +461,7 @@ class Dispatcher:
 
     def _retry(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
         job.last_worker = worker
+        job.may_go_ahead = False
         if worker.backoff_until > now:
             self.backlog.add_retry(job, worker.backoff_until)
         elif len(self.workers) > 1:
@@ -512,7 +531,3 @@ def process_down(worker: WorkerLink, reason: Any) -> ProcessDown:
 
 def _load(worker: WorkerLink) -> float:
     return len(worker.attempts) / worker.slots
-
-
-def _may_offer(job: PendingJob) -> bool:
-    return not job.needs_grant and len(job.payload) <= MAX_OFFER_BYTES

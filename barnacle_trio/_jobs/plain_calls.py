@@ -17,7 +17,8 @@ from barnacle_trio.etf._encode import encode_bare
 from . import protocol
 from .endpoint import Endpoint, node_of
 from .protocol import BUSY, ERROR, LOST, Level
-from .scheduler import JobRequest, Lane, Scheduler
+from .queue_items import JobRequest, Lane
+from .scheduler import Scheduler
 
 logger = logging.getLogger("barnacle_trio.messages")
 

@@ -22,10 +22,12 @@ RESERVE = Atom("reserve")
 RUN = Atom("run")
 CANCEL = Atom("cancel")
 BACKLOG = Atom("backlog")
+AHEAD = Atom("ahead")
 
 # Events of a worker.
 OPENED = Atom("opened")
 GRANT = Atom("grant")
+ADVANCE = Atom("advance")
 RESULTS = Atom("results")
 RETURNED = Atom("returned")
 CLOSING = Atom("closing")

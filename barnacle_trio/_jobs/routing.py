@@ -1,19 +1,15 @@
-"""What a submitter knows about its workers, and which of them may get a job."""
+"""Decides which of a submitter's workers may get a job."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import Protocol
 
 from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Pid
-
-if TYPE_CHECKING:
-    from .backlog import PendingJob
+from .pending import Fit, WorkerLink
 
 # A worker is unresponsive once its node has not answered a probe for this many seconds.
 UNRESPONSIVE_SECONDS = 1.0
@@ -21,54 +17,6 @@ UNRESPONSIVE_SECONDS = 1.0
 SUSPECT_UNRESPONSIVE_SECONDS = 0.1
 # Seconds between the probes of a worker whose failure would let a standby worker take over.
 PROBE_INTERVAL = 0.1
-
-
-class Fit(Enum):
-    """How well a worker's version of a function suits a job."""
-
-    GOOD = auto()
-    STANDBY = auto()  # It can run the job, but might be a different function of the same name.
-    NONE = auto()  # The job would certainly fail.
-
-
-class ReceivedGrant(NamedTuple):
-    """A worker's permission to send jobs."""
-
-    number: int
-    max_jobs: int
-    target_bytes: int  # For all jobs together. A single job may be larger.
-    max_bytes: int  # For one argument.
-    min_time_left: float = 0.0  # A job with fewer seconds left would probably time out.
-
-
-@dataclass(eq=False, slots=True)
-class WorkerLink:
-    """What a submitter knows about one worker."""
-
-    pid: Pid
-    node: NodeName
-    # False for a GenServer or a worker of an older release, which only answer gen_server calls.
-    has_queue: bool
-    is_member: bool = True  # Whether the worker is in its `pg` group.
-    slots: int = 0  # Zero if the worker has left the group, or is closing.
-    capacity: int = 0  # How many jobs the worker takes at once: slots times jobs per grant.
-    # Takes the shape of a job. It is None if the worker is not known to differ from the submitter.
-    fit: Callable[[Hashable], Fit] | None = None
-
-    backoff_until: float = -math.inf
-    is_closing: bool = False  # Whether the worker has announced that it starts no more jobs.
-    is_suspect: bool = False  # Whether a job was given up there, and its node was probed.
-    next_probe_at: float = -math.inf
-
-    # The session.
-    has_replied: bool = False  # Whether the worker is known to have opened the session.
-    reserved: int = 0  # The number of ready jobs that was last announced to this worker.
-    reported_deadline: float = math.inf  # From the last `BacklogReport` for this worker.
-    grants: list[ReceivedGrant] = field(default_factory=list)
-    attempts: dict[int, PendingJob] = field(default_factory=dict)
-
-    def fit_for(self, shape: Hashable) -> Fit:
-        return Fit.GOOD if self.fit is None else self.fit(shape)
 
 
 class Prober(Protocol):

@@ -24,13 +24,14 @@ import itertools
 import math
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from typing import Any, ClassVar, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from .averages import MovingAverage
 from .backpressure import Backpressure
 from .fair_queue import DeadlineQueue, FairQueue
+from .pipeline import AHEAD_TIMEOUT, window_size
 from .protocol import Level
+from .queue_items import Grant, JobRequest, Lane, Reservation, Turn
 
 # Short jobs are granted in groups that take about this many seconds to run.
 TARGET_TURN_SECONDS = 0.004
@@ -50,74 +51,6 @@ MAX_QUEUED_REQUESTS = 100_000
 MAX_QUEUED_BYTES = 256 * 1024 * 1024
 # While this many turns wait for nested jobs, only nested jobs start.
 SOFT_SUSPENDED_LIMIT = 1000
-
-
-class Lane(NamedTuple):
-    """The key of a sub-queue in the worker's queue: a submitting node and a nesting level.
-
-    Lanes are served round-robin, so all submitters in one lane count as one for fairness.
-    """
-
-    node: str
-    level: Level
-
-
-@dataclass(eq=False, slots=True)
-class Reservation:
-    """A submitter's standing request to be granted a slot whenever it has jobs ready."""
-
-    lane: Lane
-    owner: Any
-    demand: int = 0  # The number of the submitter's ready jobs that no grant covers yet.
-    grants: dict[int, Grant] = field(default_factory=dict)  # Unanswered, by `Grant.number`.
-    deadline: float = math.inf  # When the last of these jobs will have timed out.
-    overdue: int = 0  # How many of these grants have timed out.
-
-
-@dataclass(eq=False, slots=True)
-class Grant:
-    """A worker's permission for a submitter to send up to ``max_jobs`` jobs.
-
-    ``turn`` is the turn that will run those jobs, or None once the grant has timed out.
-    """
-
-    number: int
-    max_jobs: int
-    reservation: Reservation
-    turn: Turn | None
-
-
-@dataclass(eq=False, slots=True)
-class JobRequest:
-    """A job whose argument has arrived. ``owner`` and ``key`` say where its result goes."""
-
-    lane: Lane
-    owner: Any
-    key: Any
-    argument: Any
-    size: int
-    alone: bool = False  # Whether it must not be part of a batch.
-    turn: Turn | None = None
-    is_cancelled: bool = False
-    deadline: ClassVar[float] = math.inf  # It has come this far, so it is never passed over.
-
-
-@dataclass(eq=False, slots=True)
-class Turn:
-    """One use of a worker slot: a single job, a batch, or several short jobs in sequence.
-
-    A turn begins when the slot is assigned, which can be before the submitters have sent the jobs.
-    """
-
-    level: Level
-    lanes: set[Lane] = field(default_factory=set)
-    grants: set[Grant] = field(default_factory=set)  # The grants that it still waits for.
-    requests: list[JobRequest] = field(default_factory=list)
-    granted_at: float | None = None
-    started_at: float = 0.0
-    is_cut_short: bool = False  # Whether one of its jobs was cancelled.
-    is_suspended: bool = False
-    withholds_slot: bool = False  # Whether only `Level.LOCKED` jobs may use its freed slot.
 
 
 class SchedulerOutput(Protocol):
@@ -181,6 +114,7 @@ class Scheduler:
         self._queued_bytes = 0
         self._offers: list[JobRequest] = []  # Refused unless the next `schedule` starts them.
         self._pid_calls: set[JobRequest] = set()
+        self._pipelined: dict[Reservation, None] = {}  # They accept advance grants.
         self._ready: list[Turn] = []  # Turns whose grants are all answered.
         self._resuming: FairQueue[Level, Turn] = FairQueue()
 
@@ -188,12 +122,17 @@ class Scheduler:
         self._grant_deadlines: OrderedDict[Turn, float] = OrderedDict()
         self._turn_deadlines: OrderedDict[Turn, float] = OrderedDict()
         self._call_deadlines: OrderedDict[JobRequest, float] = OrderedDict()
+        self._ahead_deadlines: OrderedDict[JobRequest, float] = OrderedDict()
         self._stalled_nodes: OrderedDict[str, float] = OrderedDict()
 
     @property
     def capacity(self) -> int:
         """The number of jobs that the worker takes at once: its slots times the jobs per turn."""
         return self._slots * self._turn_size
+
+    def capacity_for(self, reservation: Reservation) -> int:
+        """Return `capacity`, plus the number of jobs that a submitter may send ahead."""
+        return self.capacity + (self._window() if reservation in self._pipelined else 0)
 
     @property
     def used_slots(self) -> int:
@@ -221,8 +160,11 @@ class Scheduler:
         """Record how many jobs a submitter has ready."""
         self._stalled_nodes.pop(reservation.lane.node, None)
         reservation.demand = max(0, min(demand, MAX_QUEUED_REQUESTS))
+        self._requeue(reservation)
 
-        if reservation.demand and not reservation.overdue:
+    def _requeue(self, reservation: Reservation) -> None:
+        # The jobs of an ordinary grant would overtake those that are sent ahead.
+        if reservation.demand and not reservation.overdue and not reservation.jobs_ahead:
             self._queue.add(reservation.lane, reservation)
         else:
             self._queue.discard(reservation.lane, reservation)
@@ -232,7 +174,9 @@ class Scheduler:
         reservation.deadline = deadline
         self.reserve(reservation, reservation.demand)
 
-    def answer(self, reservation: Reservation, number: int, requests: list[JobRequest]) -> None:
+    def answer(
+        self, reservation: Reservation, number: int, requests: list[JobRequest], now: float
+    ) -> None:
         """Accept the jobs that a submitter sent for a grant. There may be none."""
         grant = reservation.grants.pop(number, None)
         if grant is None:
@@ -243,6 +187,9 @@ class Scheduler:
             self._output.refuse(requests)
             requests = []
 
+        if grant.is_advance:
+            self._accept_ahead(grant, requests, now)
+            return
         if grant.turn is None:
             # Queue late jobs. If they were refused, a job with a large argument might never run.
             reservation.overdue -= 1
@@ -263,8 +210,53 @@ class Scheduler:
     def close(self, reservation: Reservation) -> None:
         """Forget a submitter that has ended."""
         for number in list(reservation.grants):
-            self.answer(reservation, number, [])
-        self._queue.discard(reservation.lane, reservation)
+            self.answer(reservation, number, [], self._last_progress)
+        self._pipelined.pop(reservation, None)
+        reservation.demand = 0
+        self._requeue(reservation)
+
+    # -- jobs that are sent ahead -----------------------------------------------------------------
+
+    def set_pipelining(self, reservation: Reservation, *, is_wanted: bool) -> None:
+        """Record whether a submitter accepts advance grants."""
+        if is_wanted and self._batch == 1:
+            self._pipelined[reservation] = None
+        else:
+            self._pipelined.pop(reservation, None)
+
+    def _window(self) -> int:
+        return window_size(
+            slots=self._slots,
+            turn_size=self._turn_size,
+            run_time=self._run_time.value,
+            round_trip=self._round_trip.value,
+        )
+
+    def _grant_ahead(self, now: float) -> None:
+        waiting = [reservation for reservation in self._pipelined if reservation.demand]
+        if not waiting or self._is_draining or self._paused_until(now) is not None:
+            return
+
+        window = math.ceil(self._window() / len(waiting))
+        for reservation in waiting:
+            if reservation.overdue or self._output.is_congested(reservation.lane.node):
+                continue
+            while max_jobs := min(self._turn_size, reservation.demand, window):
+                if reservation.jobs_ahead + max_jobs > window:
+                    break
+                reservation.granted_ahead += max_jobs
+                number = next(self._grant_numbers)
+                self._send_grant(Grant(number, max_jobs, reservation, None, is_advance=True))
+
+    def _accept_ahead(self, grant: Grant, requests: list[JobRequest], now: float) -> None:
+        reservation = grant.reservation
+        reservation.granted_ahead -= grant.max_jobs
+        for request in requests:
+            if self._enqueue(request):
+                request.sent_ahead_for = reservation
+                reservation.sent_ahead[request] = None
+                self._ahead_deadlines[request] = now + AHEAD_TIMEOUT
+        self._requeue(reservation)
 
     # -- requests without a grant -----------------------------------------------------------------
 
@@ -391,6 +383,8 @@ class Scheduler:
             self._open_turn(item, now)
             self._start_ready(now)
 
+        if self._pipelined:
+            self._grant_ahead(now)
         if self._offers:
             self._refuse_queued(self._offers)
             self._offers = []
@@ -399,6 +393,7 @@ class Scheduler:
             _earliest(self._grant_deadlines),
             _earliest(self._turn_deadlines),
             _earliest(self._call_deadlines),
+            _earliest(self._ahead_deadlines),
             _earliest(self._stalled_nodes),
             self._paused_until(now) or math.inf,
         )
@@ -429,6 +424,8 @@ class Scheduler:
 
         if self._call_deadlines:
             self._refuse_queued(_pop_due(self._call_deadlines, now))
+        if self._ahead_deadlines:
+            self._refuse_queued(_pop_due(self._ahead_deadlines, now))
         _pop_due(self._stalled_nodes, now)
 
     def _mark_overdue(self, grant: Grant, now: float) -> None:
@@ -454,9 +451,7 @@ class Scheduler:
             if isinstance(item, Reservation):
                 vacancies -= self._grant(item, turn, vacancies)
             else:
-                self._dequeue(item)
-                item.turn = turn
-                turn.requests.append(item)
+                self._assign(item, turn)
                 vacancies -= 1
 
             turn.lanes.add(item.lane)
@@ -470,6 +465,17 @@ class Scheduler:
         else:
             self._ready.append(turn)
 
+    def _assign(self, first: JobRequest, turn: Turn) -> None:
+        """Move a queued job to a turn. Short jobs that were sent ahead share their turn."""
+        requests = [first]
+        if first.sent_ahead_for is not None:
+            requests = list(itertools.islice(first.sent_ahead_for.sent_ahead, self._turn_size))
+
+        for request in requests:
+            self._dequeue(request)
+            request.turn = turn
+        turn.requests += requests
+
     def _grant(self, reservation: Reservation, turn: Turn, vacancies: int) -> int:
         """Allow a submitter to send jobs for a turn, and return how many it may send."""
         if self._batch > 1:
@@ -480,16 +486,18 @@ class Scheduler:
             max_jobs = min(self._turn_size, math.ceil(reservation.demand / free_slots))
 
         grant = Grant(next(self._grant_numbers), max_jobs, reservation, turn)
-        reservation.grants[grant.number] = grant
         turn.grants.add(grant)
-
-        reservation.demand -= max_jobs
-        self._queue.discard(reservation.lane, reservation)
-        if reservation.demand:
-            self._queue.add(reservation.lane, reservation)
-
-        self._output.send_grant(grant)
+        self._send_grant(grant)
         return max_jobs
+
+    def _send_grant(self, grant: Grant) -> None:
+        reservation = grant.reservation
+        reservation.grants[grant.number] = grant
+        reservation.demand -= grant.max_jobs
+
+        self._queue.discard(reservation.lane, reservation)  # It moves to the back of its lane.
+        self._requeue(reservation)
+        self._output.send_grant(grant)
 
     def _start_ready(self, now: float) -> None:
         for turn in self._ready:
@@ -563,6 +571,10 @@ class Scheduler:
         self._queued_bytes -= request.size
         self._pid_calls.discard(request)
         self._call_deadlines.pop(request, None)
+        if request.sent_ahead_for is not None:
+            self._ahead_deadlines.pop(request, None)
+            del request.sent_ahead_for.sent_ahead[request]
+            self._requeue(request.sent_ahead_for)
         return True
 
     def _refuse_queued(self, requests: Iterable[JobRequest]) -> None:

@@ -17,7 +17,8 @@ from barnacle_trio.etf._terms import Encoded
 from . import protocol
 from .endpoint import Endpoint, node_of
 from .protocol import LOST, BacklogReport, Level
-from .scheduler import Grant, JobRequest, Lane, Reservation, Scheduler
+from .queue_items import Grant, JobRequest, Lane, Reservation
+from .scheduler import Scheduler
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -158,13 +159,15 @@ class SubmitterSession:
     def handle_command(self, command: tuple[Any, ...], now: float) -> None:
         match command:
             case (protocol.RUN, int() | None as grant, list(entries), int(demand)):
-                self._handle_run(grant, entries)
+                self._handle_run(grant, entries, now)
                 self.reserved_at = now
                 self._scheduler.reserve(self.reservation, demand)
             case (protocol.RESERVE, int(demand)):
                 if not self.reservation.demand:
                     self.reserved_at = now
                 self._scheduler.reserve(self.reservation, demand)
+            case (protocol.AHEAD, bool(is_wanted)):
+                self._scheduler.set_pipelining(self.reservation, is_wanted=is_wanted)
             case (protocol.CANCEL, int(key)) if key in self.requests:
                 self._sessions.cancel(self.requests.pop(key))
             case (protocol.BACKLOG, *_) if report := BacklogReport.from_command(command, now):
@@ -174,11 +177,11 @@ class SubmitterSession:
                     self._sessions.on_backlog(self.pid, report, abandoned, now)
                 self._abandoned = report.abandoned
 
-    def _handle_run(self, grant: int | None, entries: list[Any]) -> None:
+    def _handle_run(self, grant: int | None, entries: list[Any], now: float) -> None:
         requests = [request for entry in entries if (request := self._accept(entry)) is not None]
 
         if grant is not None:
-            self._scheduler.answer(self.reservation, grant, requests)
+            self._scheduler.answer(self.reservation, grant, requests, now)
         else:
             for request in requests:
                 self._scheduler.offer(request)
@@ -224,7 +227,8 @@ class SubmitterSession:
 
     def send_grant(self, grant: Grant, target_bytes: int) -> None:
         max_bytes = self._limits.max_bytes
-        event = (protocol.GRANT, grant.number, grant.max_jobs, target_bytes, max_bytes)
+        tag = protocol.ADVANCE if grant.is_advance else protocol.GRANT
+        event = (tag, grant.number, grant.max_jobs, target_bytes, max_bytes)
         if self._has_declared:
             self.send((*event, protocol.milliseconds(self._scheduler.min_time_left)))
         else:
@@ -238,7 +242,8 @@ class SubmitterSession:
         self.send((protocol.CLOSING, list(self.requests)))
 
     def send_results(self) -> None:
-        self.send((protocol.RESULTS, self._results, self._scheduler.capacity))
+        capacity = self._scheduler.capacity_for(self.reservation)
+        self.send((protocol.RESULTS, self._results, capacity))
         self._results = []
         self._result_bytes = 0
 

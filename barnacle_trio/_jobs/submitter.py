@@ -24,13 +24,13 @@ from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference, decode
 from barnacle_trio.etf._encode import as_binary, encode_bare
 from . import protocol
-from .backlog import JobOwner, PendingJob, RetryPolicy
 from .backpressure import current_backpressure
 from .dispatcher import Dispatcher, process_down
 from .endpoint import Endpoint
 from .job import Job
+from .pending import Fit, JobOwner, PendingJob, ReceivedGrant, RetryPolicy, WorkerLink
 from .protocol import BacklogReport, Level
-from .routing import Fit, Prober, ReceivedGrant, WorkerLink
+from .routing import Prober
 from .slots import slot_released
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -360,13 +360,8 @@ class Submitter:
                 worker.capacity = capacity
                 for result in results:
                     self._handle_result(worker, result, now)
-            case (protocol.GRANT, int(number), int(jobs), int(target_bytes), int(max_bytes), *rest):
-                if number.bit_length() > MAX_GRANT_NUMBER_BITS:
-                    return
-                target_bytes = min(target_bytes, self._limits.max_bytes)
-                min_time_left = protocol.seconds(rest[0]) if rest and type(rest[0]) is int else 0
-                grant = ReceivedGrant(number, jobs, target_bytes, max_bytes, min_time_left)
-                worker.grants.append(grant)
+            case (protocol.GRANT | protocol.ADVANCE as tag, *fields):
+                self._handle_grant(worker, fields, is_advance=tag is protocol.ADVANCE)
             case (protocol.OPENED, term, int(capacity)) if self._declaration is not None:
                 worker.capacity = capacity
                 worker.fit = self._declaration.compare(worker.pid, term)
@@ -376,6 +371,19 @@ class Submitter:
                 self._dispatcher.closing(worker, {n for n in attempts if type(n) is int})
             case (protocol.CLOSED, reason):
                 self._end_session(worker, reason)
+
+    def _handle_grant(self, worker: WorkerLink, fields: list[Any], *, is_advance: bool) -> None:
+        if len(fields) not in (4, 5) or any(type(field) is not int for field in fields):
+            return
+        number, max_jobs, target_bytes, max_bytes, *rest = fields
+        if number.bit_length() > MAX_GRANT_NUMBER_BITS:
+            return
+
+        target_bytes = min(target_bytes, self._limits.max_bytes)
+        min_time_left = protocol.seconds(rest[0]) if rest else 0.0
+        worker.grants.append(
+            ReceivedGrant(number, max_jobs, target_bytes, max_bytes, min_time_left, is_advance)
+        )
 
     def _handle_result(self, worker: WorkerLink, result: Any, now: float) -> None:
         if type(result) is not tuple or len(result) != 4:
@@ -414,6 +422,9 @@ class Submitter:
 
     def send_reserve(self, worker: WorkerLink) -> None:
         self._send(worker, (protocol.RESERVE, worker.reserved))
+
+    def send_ahead(self, worker: WorkerLink) -> None:
+        self._send(worker, (protocol.AHEAD, worker.sends_ahead))
 
     def send_backlog(self, worker: WorkerLink, report: BacklogReport) -> None:
         self._send(worker, report.to_command(trio.current_time()))

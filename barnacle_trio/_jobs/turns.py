@@ -15,7 +15,8 @@ from barnacle_trio._formatting import safe_repr
 from barnacle_trio._util.task_context import detach_decimal_context, held_locks
 from barnacle_trio.etf import Limits
 from .protocol import Level, Payload, encode_payload
-from .scheduler import JobRequest, Scheduler, Turn
+from .queue_items import JobRequest, Turn
+from .scheduler import Scheduler
 from .slots import current_job
 
 

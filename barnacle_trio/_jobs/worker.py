@@ -32,7 +32,8 @@ from .backpressure import Backpressure, current_backpressure
 from .endpoint import Endpoint
 from .plain_calls import PlainCalls
 from .protocol import BUSY, ERROR, LOST, OK, SCOPE, BacklogReport
-from .scheduler import Grant, JobRequest, Scheduler, Turn
+from .queue_items import Grant, JobRequest, Turn
+from .scheduler import Scheduler
 from .sessions import ServedDeclaration, Sessions, SubmitterSession
 from .turns import RunningTurn, encode_batch
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._formatting import shorten
-from barnacle_trio._jobs.routing import Fit
+from barnacle_trio._jobs.pending import Fit
 from .declaration import POSITIONAL_ONLY, VAR_POSITIONAL, Declaration, Parameter, read_declaration
 from .protocol import ARGS, KWARGS, named_items
 

@@ -16,7 +16,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 from barnacle_trio._conversion.api import Style
 from barnacle_trio._errors import ConfigurationError, printable
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio._jobs.backlog import RetryPolicy
+from barnacle_trio._jobs.pending import RetryPolicy
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.validation import check_choice, check_count, check_seconds

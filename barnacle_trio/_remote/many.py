@@ -13,9 +13,10 @@ import trio
 
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._errors import copy_exception
-from barnacle_trio._jobs.backlog import PendingJob
 from barnacle_trio._jobs.bulk import Arguments, Feeder, JobResults, open_jobs
 from barnacle_trio._jobs.job import Job
+from barnacle_trio._jobs.pending import PendingJob
+from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.blocks import Block
@@ -24,6 +25,9 @@ from .caller import Caller, call_definition, load_result
 from .directory import NotServedError
 from .function import CallOptions, Definition, options_of
 from .tracing import end_span, record_worker, start_client_span
+
+# A call that was sent ahead waits at its worker, and that time counts against its timeout.
+MIN_TIMEOUT_TO_SEND_AHEAD = 10 * AHEAD_TIMEOUT
 
 
 def open_calls(
@@ -154,6 +158,7 @@ class _CallFeeder(Feeder):
 
         job.argument = argument
         job.shape = (1,)
+        job.may_go_ahead = self._options.timeout >= MIN_TIMEOUT_TO_SEND_AHEAD
         self._calls[job] = (trio.current_time(), span)
         return job
 

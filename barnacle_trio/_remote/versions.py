@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Any
 
 from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._jobs.pending import Fit
 from barnacle_trio._jobs.protocol import SCOPE, queue_group
-from barnacle_trio._jobs.routing import Fit
 from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.etf import Pid
 from .binding import fit_test

@@ -8,6 +8,7 @@ import trio
 
 from barnacle_trio import RemoteError
 from barnacle_trio._jobs import scheduler
+from barnacle_trio._jobs.queue_items import JobRequest
 from tests.jobs.workers import counts, open_shared_worker, open_workers, results, sleep, warm_up
 from tests.support.process import until
 
@@ -254,7 +255,7 @@ async def test_nested_submitter_does_not_keep_the_first_argument(autojump_clock)
         await trio.sleep(1)
 
         gc.collect()
-        requests = [item for item in gc.get_objects() if type(item) is scheduler.JobRequest]
+        requests = [item for item in gc.get_objects() if type(item) is JobRequest]
         assert argument not in [request.argument for request in requests]
 
 

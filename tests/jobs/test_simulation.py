@@ -8,11 +8,11 @@ from collections import Counter
 
 import pytest
 
-from barnacle_trio._jobs.backlog import PendingJob, RetryPolicy
 from barnacle_trio._jobs.dispatcher import Dispatcher
+from barnacle_trio._jobs.pending import PendingJob, ReceivedGrant, RetryPolicy
 from barnacle_trio._jobs.protocol import SHARED_MESSAGE_BYTES, Level
-from barnacle_trio._jobs.routing import ReceivedGrant
-from barnacle_trio._jobs.scheduler import JobRequest, Lane, Reservation, Scheduler
+from barnacle_trio._jobs.queue_items import JobRequest, Lane, Reservation
+from barnacle_trio._jobs.scheduler import Scheduler
 from barnacle_trio.etf import Atom, Pid
 
 JOBS = 300
@@ -85,7 +85,7 @@ class SimulatedWorker:
         if grant is None:
             self.scheduler.offer(*requests)
         else:
-            self.scheduler.answer(reservation, grant, requests)
+            self.scheduler.answer(reservation, grant, requests, self.world.now)
         self.scheduler.reserve(reservation, demand)
 
     def reply(self, submitter, action):

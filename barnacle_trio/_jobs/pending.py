@@ -1,0 +1,115 @@
+"""A submitter's records of its unfinished jobs, and of its workers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
+
+from barnacle_trio._names import NodeName
+from barnacle_trio.etf import Pid
+from .backpressure import Backpressure
+from .job import Job
+from .protocol import Payload
+
+
+class RetryPolicy(NamedTuple):
+    """How long an attempt at a job may take, and how often the job is attempted again."""
+
+    timeout: float = math.inf
+    retries: int = 0  # After an exception or a timeout.
+    retries_after_loss: int = 9
+
+
+class JobOwner(Protocol):
+    """A caller that waits for jobs. No method may call back into the dispatcher."""
+
+    def job_sent(self, job: PendingJob) -> None:
+        """Called when one of this owner's jobs has been sent to a worker."""
+
+    def job_done(self, job: PendingJob, result: Job, size: int) -> None:
+        """Receive the final result of a job. ``size`` is the result's encoded size in bytes."""
+
+
+@dataclass(eq=False, slots=True)
+class PendingJob:
+    """A job that has no final result yet."""
+
+    owner: JobOwner
+    lane: object  # The job's sub-queue in the `FairQueue`. Lanes are served round-robin.
+    argument: Any
+    payload: Payload  # The encoded argument.
+    policy: RetryPolicy
+    shape: Hashable = None  # Jobs with equal shapes fit the same workers; see `WorkerLink.fit`.
+    parent: Backpressure | None = None  # Of the function that waits for this job.
+    deadline: float = math.inf  # When the result will be too late for its owner.
+
+    queued_at: float = 0.0
+    failures: int = 0
+    losses: int = 0
+    last_loss: Exception | None = None
+    shed_error: Exception | None = None  # The job fails with this if it is returned unstarted.
+    needs_grant: bool = False
+    may_go_ahead: bool = False  # See `pipeline.py`. It must not change while the job waits.
+    last_worker: WorkerLink | None = None
+
+    # The current attempt.
+    worker: WorkerLink | None = None
+    attempt: int = 0
+    sent_at: float = 0.0
+
+    @property
+    def is_retry(self) -> bool:
+        return self.last_worker is not None
+
+
+class Fit(Enum):
+    """How well a worker's version of a function suits a job."""
+
+    GOOD = auto()
+    STANDBY = auto()  # It can run the job, but might be a different function of the same name.
+    NONE = auto()  # The job would certainly fail.
+
+
+class ReceivedGrant(NamedTuple):
+    """A worker's permission to send jobs."""
+
+    number: int
+    max_jobs: int
+    target_bytes: int  # For all jobs together. A single job may be larger.
+    max_bytes: int  # For one argument.
+    min_time_left: float = 0.0  # A job with fewer seconds left would probably time out.
+    is_advance: bool = False  # Whether the jobs will have to wait for a slot; see `pipeline.py`.
+
+
+@dataclass(eq=False, slots=True)
+class WorkerLink:
+    """What a submitter knows about one worker."""
+
+    pid: Pid
+    node: NodeName
+    # False for a GenServer or a worker of an older release, which only answer gen_server calls.
+    has_queue: bool
+    is_member: bool = True  # Whether the worker is in its `pg` group.
+    slots: int = 0  # Zero if the worker has left the group, or is closing.
+    capacity: int = 0  # How many jobs the worker takes at once: slots times jobs per grant.
+    # Takes the shape of a job. It is None if the worker is not known to differ from the submitter.
+    fit: Callable[[Hashable], Fit] | None = None
+
+    backoff_until: float = -math.inf
+    is_closing: bool = False  # Whether the worker has announced that it starts no more jobs.
+    is_suspect: bool = False  # Whether a job was given up there, and its node was probed.
+    next_probe_at: float = -math.inf
+
+    # The session.
+    has_replied: bool = False  # Whether the worker is known to have opened the session.
+    reserved: int = 0  # The number of ready jobs that was last announced to this worker.
+    reported_deadline: float = math.inf  # From the last `BacklogReport` for this worker.
+    sends_ahead: bool = False  # Whether the worker was invited to send advance grants.
+    grants: list[ReceivedGrant] = field(default_factory=list)
+    attempts: dict[int, PendingJob] = field(default_factory=dict)
+
+    def fit_for(self, shape: Hashable) -> Fit:
+        return Fit.GOOD if self.fit is None else self.fit(shape)
