@@ -1,4 +1,4 @@
-"""Create the screenshots for `docs/status.md` from a live cluster: ``python -m tests.pictures``.
+"""Create the screenshots in `docs/pictures` from a live cluster: ``python -m tests.pictures``.
 
 It takes five minutes.
 """

@@ -1,4 +1,4 @@
-"""The messages between submitters and workers. See "Jobs" in docs/protocol.md."""
+"""The messages between submitters and workers. See "Jobs" in docs/internals/protocol.md."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class StatusService:
 
     The reply to ``{status, 1}`` is ``{ok, Json}``. The reply to ``{sees, Names}`` is
     ``{ok, Connected}``, which lists those of the named nodes that this node is connected to. The
-    requests about functions are in docs/protocol.md.
+    requests about functions are in docs/internals/protocol.md.
     """
 
     def __init__(

@@ -2,5 +2,5 @@
 
 `function.py` defines them, and `signature.py` and `exceptions.py` convert what they take, return
 and raise. `serving.py` and `handler.py` are the worker's side. `caller.py`, `many.py` and
-`reading.py` are the caller's side. docs/protocol.md describes the messages.
+`reading.py` are the caller's side. docs/internals/protocol.md describes the messages.
 """

@@ -1,4 +1,4 @@
-"""The names and terms of remote functions. See "Remote functions" in docs/protocol.md."""
+"""The names and terms of remote functions. See "Remote functions" in docs/internals/protocol.md."""
 
 from __future__ import annotations
 

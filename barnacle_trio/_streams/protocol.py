@@ -9,7 +9,7 @@ server then sends up to ``Window`` bytes of items as ``{{next, Ref}, Items}``. B
 Readers of older versions take that for an empty list of items.
 
 The stream of a remote function is opened by a job instead, and begins with ``{Ref, {started,
-Server}}``. See "Remote generators" in docs/protocol.md.
+Server}}``. See "Remote generators" in docs/internals/protocol.md.
 """
 
 from __future__ import annotations

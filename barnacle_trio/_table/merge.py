@@ -1,4 +1,4 @@
-"""Merges the reports of all nodes into the table. docs/status.md describes its fields."""
+"""Merges the reports of all nodes into the table. docs/guides/status.md describes its fields."""
 
 from __future__ import annotations
 

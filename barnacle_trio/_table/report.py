@@ -1,4 +1,4 @@
-"""One node's report on its remote functions, and its JSON form. See docs/protocol.md."""
+"""One node's report on its remote functions, and its JSON form. See docs/internals/protocol.md."""
 
 from __future__ import annotations
 

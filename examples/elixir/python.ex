@@ -120,7 +120,7 @@ defmodule Python do
 
   @type option :: {:node, node()} | {:timeout, timeout()} | {:retries, non_neg_integer()}
 
-  # The protocols are described in barnacle-trio's docs/protocol.md.
+  # The protocols are described in barnacle-trio's docs/internals/protocol.md.
   @envelope :"$barnacle_jobs"
   @version 1
   @job_id 1

@@ -1,4 +1,4 @@
-# Runs main.py several times, as one cluster. Consul is not needed. See "Nomad" in docs/strategies.md.
+# Runs main.py several times, as one cluster. Consul is not needed. See "Nomad" in docs/guides/strategies.md.
 
 variable "python" {
   description = "A Python on the Nomad clients that has barnacle-trio installed"

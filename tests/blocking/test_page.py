@@ -1,4 +1,4 @@
-"""Run the programs of docs/blocking.md, which need several files and processes."""
+"""Run the programs of docs/guides/blocking.md, which need several files and processes."""
 
 import re
 
@@ -9,7 +9,7 @@ from tests.support.process import ROOT
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/blocking.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/guides/blocking.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture

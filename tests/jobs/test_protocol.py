@@ -1,4 +1,4 @@
-"""The job protocol, spoken by hand as docs/protocol.md describes it."""
+"""The job protocol, spoken by hand as docs/internals/protocol.md describes it."""
 
 import sys
 from contextlib import asynccontextmanager, suppress

@@ -294,7 +294,7 @@ async def test_docs_list_all_metrics():
         found = metrics.read_metrics(node)
         histograms = runtime_of(node).metrics.histograms
     row = re.compile(r"^\| `(barnacle_\w+)` \| (\w+).*\| `(\S+)` `(\S+)` \|$", re.MULTILINE)
-    listed = row.findall((ROOT / "docs" / "metrics.md").read_text(encoding="utf-8"))
+    listed = row.findall((ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8"))
     assert listed == [
         (metric.prometheus_name, metric.kind, metric.name, metric.unit) for metric in found
     ] + [(histogram.prometheus_name, "histogram", histogram.name, "s") for histogram in histograms]

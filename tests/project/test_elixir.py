@@ -1,4 +1,4 @@
-"""`examples/elixir/python.ex` and the application in docs/models.md, run by real Elixir."""
+"""`examples/elixir/python.ex` and the application in docs/guides/models.md, run by real Elixir."""
 
 import itertools
 from contextlib import asynccontextmanager

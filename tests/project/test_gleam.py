@@ -1,4 +1,4 @@
-"""`examples/gleam` and docs/gleam.md, built by the Gleam compiler and run on a real BEAM node."""
+"""`examples/gleam` and docs/guides/gleam.md, compiled and run on a real BEAM node."""
 
 import itertools
 import os
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 EXAMPLE = ROOT / "examples/gleam"
 FIXTURES = ROOT / "tests/project/gleam"
-PAGE = (ROOT / "docs/gleam.md").read_text()
+PAGE = (ROOT / "docs/guides/gleam.md").read_text()
 START_PG = ("-kernel", "start_pg", "true")
 LOST = '{error,{worker_lost,<<"noconnection">>}}'
 

@@ -1,4 +1,4 @@
-"""Run the workers and the FastAPI application of docs/models.md, with fake models."""
+"""Run the workers and the FastAPI application of docs/guides/models.md, with fake models."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""Follow docs/operations.md, with real workers. Docker and systemd themselves do not run here."""
+"""Follow docs/guides/operations.md, with real workers. Docker and systemd do not run here."""
 
 import re
 import shlex
@@ -53,7 +53,7 @@ trio.run(main)
 
 
 def texts(language):
-    return [block.text for block in blocks(language) if block.page == "docs/operations.md"]
+    return [block.text for block in blocks(language) if block.page == "docs/guides/operations.md"]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from barnacle_trio._status.conditions import headline
 from barnacle_trio._status.render import render_text
 
 NOW = datetime(2026, 12, 14, 2, 12, 32, tzinfo=UTC)
-STATUS_DOCS = Path(__file__).parents[2] / "docs" / "status.md"
+STATUS_DOCS = Path(__file__).parents[2] / "docs/guides/status.md"
 CET = timezone(timedelta(hours=1), "CET")
 
 

@@ -1,4 +1,4 @@
-"""Checks the table of platforms in docs/strategies.md against a scripted DNS server.
+"""Checks the table of platforms in docs/guides/strategies.md against a scripted DNS server.
 
 Consul and Nomad are tested with their real servers, in test_real_servers.py.
 """

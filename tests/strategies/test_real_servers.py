@@ -1,4 +1,4 @@
-"""The recipes of docs/strategies.md with real Consul, Nomad and CoreDNS, on an isolated host."""
+"""The recipes of docs/guides/strategies.md with real Consul, Nomad and CoreDNS, in isolation."""
 
 import json
 import re

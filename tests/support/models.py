@@ -1,11 +1,11 @@
-"""The programs of docs/models.md. The models are fakes, because the real ones need PyTorch."""
+"""The programs of docs/guides/models.md. The models are fakes: real ones need PyTorch."""
 
 import re
 import shlex
 
 from tests.support.pages import PAGES
 
-PAGE = "docs/models.md"
+PAGE = "docs/guides/models.md"
 COMMANDS = {
     line.split()[0]: shlex.split(line)
     for line in re.findall(r"^barnacle (.*)$", PAGES[PAGE], re.MULTILINE)

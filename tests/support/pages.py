@@ -7,7 +7,7 @@ from tests.support.process import ROOT
 
 PAGES = {
     path.relative_to(ROOT).as_posix(): path.read_text(encoding="utf-8")
-    for path in [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/*.md"))]
+    for path in [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/**/*.md"))]
 }
 FENCE = re.compile(
     r"^(?:<!-- test: (?P<needs>.*?) -->\n)?```(?P<language>\w+)\n(?P<text>.*?)^```\n"

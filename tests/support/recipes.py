@@ -1,10 +1,10 @@
-"""Read the recipes of docs/strategies.md, so that tests run them as they are written."""
+"""Read the recipes of docs/guides/strategies.md, so that tests run them as they are written."""
 
 import re
 
 from tests.support.process import ROOT
 
-PAGE = ROOT / "docs/strategies.md"
+PAGE = ROOT / "docs/guides/strategies.md"
 
 
 def section(heading):

@@ -115,6 +115,6 @@ def test_anyio(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("plugin", "count"), [("trio", 1), ("asyncio", 1), ("anyio", 2)])
 def test_documented_example(tmp_path, plugin, count):
-    page = (ROOT / "docs" / "testing.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guides/testing.md").read_text(encoding="utf-8")
     example = re.search(r"```py\n(.*?)```", page, re.DOTALL)[1]
     assert run_pytest(tmp_path, plugin, example).startswith(f"{count} passed")

@@ -1,4 +1,4 @@
-%% The protocols of jobs and streams, for python.gleam. See barnacle-trio's docs/protocol.md.
+%% The protocols of jobs and streams, for python.gleam. See barnacle-trio's docs/internals/protocol.md.
 -module(python_ffi).
 
 -export([identity/1, encode_arguments/1, deadline/1, with_session/2, has_expired/1]).
