@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from threading import get_ident
@@ -24,6 +24,7 @@ from barnacle_trio._remote.serving import FunctionServer
 from barnacle_trio._remote.statistics import FunctionStatistics
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._streams.reader import StreamLocator, StreamReader
+from barnacle_trio._streams.window import GrowthBudget, Window
 from barnacle_trio._transport import PeerChange, PeerDown
 from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio._util.validation import check_seconds
@@ -120,6 +121,7 @@ class Runtime:
         self.executors = Executors(nursery, settings.limits)
         self.exposed = classes.exposed(self.processes, nursery, self.executors)
         self.stream_locator = StreamLocator(self.groups, self._call, self.name)
+        self._window_budget = GrowthBudget()
         Rex(self.kernel.pid, self.processes, self.exposed)
         device = OutputDevice(self.processes)
         self.calls = classes.calls(self.kernel.pid, device.pid, self.processes)
@@ -270,16 +272,30 @@ class Runtime:
         """Open a process that reads a stream. It needs no Trio task, so asyncio can use it too."""
         self.check_open()
         with self.messaging.open_inbox(None, max_length=MAX_MAILBOX) as inbox:
-            yield self.create_stream_reader(Mailbox(self.processes, inbox, self.groups), dest)
+            mailbox = Mailbox(self.processes, inbox, self.groups)
+            with closing(self.create_stream_reader(mailbox, dest)) as reader:
+                yield reader
 
     def create_stream_reader(
         self, mailbox: Mailbox, dest: Dest, ref: Reference | None = None
     ) -> StreamReader:
-        """Return a `StreamReader` that uses an existing mailbox."""
-        limits = self.settings.limits
+        """Return a `StreamReader` that uses an existing mailbox. The caller must close it."""
         return StreamReader(
-            mailbox, dest, limits, send=self._send, send_nowait=self._send_nowait, ref=ref
+            mailbox,
+            dest,
+            self.settings.limits,
+            Window(self._window_budget),
+            runs_library=self._runs_library,
+            send=self._send,
+            send_nowait=self._send_nowait,
+            ref=ref,
         )
+
+    def _runs_library(self, node: str) -> bool:
+        connection = self.peers.get(NodeName(node))
+        if connection is None:
+            return node == self.name
+        return not (connection.is_beam or connection.is_foreign)
 
     async def _send(self, dest: Dest, term: Any) -> None:
         self.check_open()

@@ -103,6 +103,8 @@ class StreamAttempt:
     def close(self) -> None:
         """Withdraw the job, or stop the generator."""
         self._resources.close()
+        if self.reader is not None:
+            self.reader.close()
         self._job_scope.cancel("the stream was closed")
         self._settle()
 

@@ -8,6 +8,10 @@ server then sends up to ``Window`` bytes of items as ``{{next, Ref}, Items}``. B
 ``{Kind, Reason}`` for an exception, it sends ``{{failure, Details}, []}`` with `Failure.to_term`.
 Readers of older versions take that for an empty list of items.
 
+A window for each call costs a round trip for each window. So after the first window, a Python
+reader casts ``{credit, Ref, Bytes}``. From then on, the server sends ``{{size, Bytes}, Items}``
+while it has credit, and replies only at the end. Servers of older versions ignore the cast.
+
 The stream of a remote function is opened by a job instead, and begins with ``{Ref, {started,
 Server}}``. See "Remote generators" in docs/internals/protocol.md.
 """
@@ -24,6 +28,8 @@ MAX_STREAMS = 1000
 
 OPEN = Atom("open")
 NEXT = Atom("next")
+CREDIT = Atom("credit")
+SIZE = Atom("size")
 COUNT = Atom("count")
 DONE = Atom("done")
 STARTED = Atom("started")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from time import perf_counter
 from typing import Any
@@ -14,7 +14,6 @@ import trio
 
 from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError
 from barnacle_trio._execution.failure import Failure, remote_error
-from barnacle_trio._execution.item_buffer import MAX_BUFFER_BYTES
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.logs import RateLimitedLogger
@@ -23,11 +22,12 @@ from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.signals import Dest
-from barnacle_trio.distribution._protocol.control import GEN_CALL
+from barnacle_trio.distribution._protocol.control import GEN_CALL, GEN_CAST
 from barnacle_trio.etf import Atom, Limits, Pid, Reference
 from .protocol import (
     CANCELLED,
     COUNT,
+    CREDIT,
     DRAINING,
     FAILURE,
     GROUP_SCOPE,
@@ -37,6 +37,7 @@ from .protocol import (
     draining_group,
     stream_group,
 )
+from .window import MIN_WINDOW_BYTES, Window
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -50,6 +51,7 @@ class StreamReader:
     """An async iterator over the items of a stream. `Node.stream` creates it.
 
     Pass ``ref`` if the stream is open already, and the mailbox monitors its server.
+    ``runs_library`` says whether the node with a given name runs this library.
     """
 
     def __init__(
@@ -57,7 +59,9 @@ class StreamReader:
         mailbox: Mailbox,
         dest: Dest,
         limits: Limits,
+        window: Window,
         *,
+        runs_library: Callable[[str], bool],
         send: Callable[[Dest, Any], Awaitable[None]],
         send_nowait: Callable[[Dest, Any], None],
         ref: Reference | None = None,
@@ -68,12 +72,16 @@ class StreamReader:
 
         self._dest = dest
         self._limits = limits
+        self._window = window
+        self._runs_library = runs_library
         self._send = send
         self._send_nowait = send_nowait
         self._ref = mailbox.monitor(dest) if ref is None else ref
         self._next_request = self._gen_server_call((NEXT, self._ref))
         self._items: deque[Any] = deque()
         self._has_requested = ref is not None  # Whether a call to the server is pending.
+        self._has_offered_credit = False
+        self._unsent_credit = 0
         self._is_finished = False
         self._time_slice_deadline = 0.0
         self._receive_lock = trio.Lock()
@@ -83,6 +91,10 @@ class StreamReader:
         options = flow_options(self._limits)
         await send(self._dest, self._gen_server_call((OPEN, self._ref, argument, *options)))
         self._has_requested = True
+
+    def close(self) -> None:
+        """Let other streams have this one's share of the buffers."""
+        self._window.close()
 
     def __aiter__(self) -> StreamReader:
         return self
@@ -132,22 +144,37 @@ class StreamReader:
         This awaits only ``send`` and ``receive``, so it also works in asyncio if those functions
         do. Only one task may wait here, because a message wakes only the task that receives it.
         """
-        if not self._has_requested:  # More items can travel while the buffered ones are used.
+        # More items can travel while the buffered ones are used.
+        if self._unsent_credit or not self._has_requested:
             with suppress(trio.WouldBlock, trio.ClosedResourceError):
-                self._send_nowait(self._dest, self._next_request)
-                self._has_requested = True
+                for request in self._due_requests():
+                    self._send_nowait(self._dest, request)
 
         while not self._items:
             if self._is_finished:
                 raise StopAsyncIteration
-            if not self._has_requested and not len(self.mailbox):
-                await send(self._dest, self._next_request)
-                self._has_requested = True
-            self._handle(await receive())
+            must_wait = not len(self.mailbox)
+            if must_wait:
+                for request in self._due_requests():
+                    await send(self._dest, request)
+            self._handle(await receive(), has_waited=must_wait)
         return self._items.popleft()
 
-    def _handle(self, message: Any) -> None:
+    def _due_requests(self) -> Iterator[Any]:
+        """Yield the messages for the server. Each stays due unless the iteration continues."""
+        if self._unsent_credit:
+            yield GEN_CAST, (CREDIT, self._ref, self._unsent_credit)
+            self._unsent_credit = 0
+        if not self._has_requested:
+            yield self._next_request
+            self._has_requested = True
+
+    def _handle(self, message: Any, *, has_waited: bool) -> None:
         match message:
+            case ((Atom("size"), int(size)), list(items)):
+                now = trio.current_time()
+                self._unsent_credit += self._window.record_read(size, now, has_waited=has_waited)
+                self._items.extend(items)
             case ((tag, details), list(items)):  # The reply to the pending call is still to come.
                 if tag is FAILURE:
                     self.failure = Failure.from_term(details)
@@ -155,7 +182,13 @@ class StreamReader:
             case (_ref, list(items)):
                 self._items.extend(items)
                 self._has_requested = False
+                # A server in another language might crash on a cast that it does not know.
+                if not self._has_offered_credit and self._runs_library(self.node):
+                    self._has_offered_credit = True
+                    self._unsent_credit = self._window.open(trio.current_time())
             case _:
+                self.close()
+                self._unsent_credit = 0
                 self._has_requested = True
                 self._is_finished = True
                 raise self._final_exception(message)
@@ -180,7 +213,7 @@ class StreamReader:
 
 def flow_options(limits: Limits) -> tuple[int, int, int]:
     """Return the window and the limits with which a reader opens a stream."""
-    return MAX_BUFFER_BYTES, limits.max_bytes, limits.max_elements
+    return MIN_WINDOW_BYTES, limits.max_bytes, limits.max_elements
 
 
 class StreamLocator:

@@ -41,6 +41,7 @@ from .protocol import (
     MAX_STREAMS,
     NEXT,
     NOT_THE_CALLER,
+    SIZE,
     UNKNOWN_REQUEST,
     draining_group,
     stream_group,
@@ -57,6 +58,9 @@ OPEN_AFTER_COUNT_TIMEOUT = 1.0
 _ENVELOPE_BYTES = 1024
 _ENVELOPE_DEPTH = 2
 _ENVELOPE_ELEMENTS = 3
+
+# Each list costs this much extra credit, so that a window of single items fits into a mailbox.
+LIST_OVERHEAD_BYTES = 128
 
 _KINDS = ("error", "exit", "throw")
 
@@ -79,6 +83,7 @@ class Stream:
         self.reader = reader
         self.limits = limits  # The smaller of this node's and the reader's.
         self.window = window  # Bytes that the reader accepts for each of its calls.
+        self.credit: int | None = None  # Bytes. It replaces the window once the reader grants any.
         self.monitor = monitor
         self.scope = trio.CancelScope()
         self.failure: Failure | None = None
@@ -95,10 +100,22 @@ class Stream:
             max_elements=limits.max_elements - _ENVELOPE_ELEMENTS,
         )
         self.buffer = ItemBuffer(partial(_encode_item, item_limits))
+        self._credit_waiters = trio.lowlevel.ParkingLot()
+
+    def add_credit(self, size: int) -> None:
+        self.credit = (self.credit or 0) + size
+        self._credit_waiters.unpark_all()
+
+    async def take(self) -> tuple[list[bytes], int]:
+        """Wait until the reader accepts more items, then do the same as `ItemBuffer.take`."""
+        while self.credit is not None and self.credit <= 0 and not self.buffer.is_closed:
+            await self._credit_waiters.park()
+        return await self.buffer.take()
 
     def stop(self) -> None:
         """Close the generator."""
         self.buffer.close()
+        self._credit_waiters.unpark_all()
         self.scope.cancel("the stream has no reader any more")
 
 
@@ -193,6 +210,8 @@ class StreamServer:
 
     async def cast(self, message: Any) -> None:
         match message:
+            case (Atom("credit"), Reference() as ref, int(size)) if ref in self._streams:
+                self._streams[ref].add_credit(size)
             case (Atom("stop"), Reference() as ref) if ref in self._streams:
                 self._streams[ref].ending = DONE
                 self._close_stream(ref)
@@ -316,7 +335,7 @@ class StreamServer:
         """Send items to a reader, and return the reply to its pending gen_server call.
 
         The reply is the batch of items that uses up the reader's flow-control window. If the stream
-        ends first, the reply is ``done`` or the error.
+        ends first, or the reader grants credit instead, the reply is ``done`` or the error.
         """
         stream = self._streams[ref]
         pid = self._process.pid
@@ -324,14 +343,21 @@ class StreamServer:
         stream.pending_calls += 1
         try:
             while True:
-                items, size = await stream.buffer.take()
+                items, size = await stream.take()
                 if not items:
                     break
 
-                window -= size
-                if window <= 0:
-                    return encode_list_of(items)
-                await self._messaging.reply(pid, reader, (NEXT, ref), encode_list_of(items))
+                tag: tuple[Atom, Any]
+                if stream.credit is None:
+                    window -= size
+                    if window <= 0:
+                        return encode_list_of(items)
+                    tag = NEXT, ref
+                else:
+                    size += LIST_OVERHEAD_BYTES
+                    stream.credit -= size
+                    tag = SIZE, size
+                await self._messaging.reply(pid, reader, tag, encode_list_of(items))
 
             if stream.failure is not None and stream.window > 0:
                 await self._send_failure_details(stream.failure, stream.limits, reader)
