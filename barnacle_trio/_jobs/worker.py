@@ -55,6 +55,9 @@ class WorkerObserver(Protocol):
     def worker_started(self, worker: JobWorker) -> None:
         """Called at the start, and after each restart."""
 
+    def job_cancelled(self) -> None:
+        """Count a job that has arrived here, and that nobody waits for any more."""
+
     def job_ended(self, started_at: float, *, is_cancelled: bool, is_ok: bool) -> None:
         """Count a job that has run."""
 
@@ -306,6 +309,8 @@ class JobWorker:
             self._plain_calls.handle_message(message, now)
 
     def _cancel(self, request: JobRequest) -> None:
+        if self._options.observer is not None and not request.is_cancelled:
+            self._options.observer.job_cancelled()
         self._scheduler.cancel(request)
         if request.turn in self._turns:
             self._turns[request.turn].cancel(request)

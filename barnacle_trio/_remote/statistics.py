@@ -77,7 +77,7 @@ class FunctionStatistics:
             if served.worker is None:
                 continue
             row = served.activity(served.worker, stuck_calls[served.worker.name], now)
-            if row.used_slots or row.run_times or row.stuck_calls:
+            if row.used_slots or row.run_times or row.cancelled or row.stuck_calls:
                 activity.append(row)
             queues += (queue for queue in served.queues(now) if queue.node != self._host.name)
             queues += self._beam_queues(row.name, served.worker, now)
@@ -139,11 +139,15 @@ class ServedFunction:
         self.declared = declared
         self.worker: JobWorker | None = None
         self._counters = counters
+        self._cancelled = RecentCount()
         # These outlive their sessions, because a caller that gives up often exits.
         self._backlogs: OrderedDict[Pid, _CallerBacklog] = OrderedDict()
 
     def worker_started(self, worker: JobWorker) -> None:
         self.worker = worker
+
+    def job_cancelled(self) -> None:
+        self._cancelled.add(trio.current_time(), 1)
 
     def job_ended(self, started_at: float, *, is_cancelled: bool, is_ok: bool) -> None:
         now = trio.current_time()
@@ -173,7 +177,7 @@ class ServedFunction:
             self._counters.rate(now),
             runs.times.means(),
             errors=runs.results["error"],
-            cancelled=runs.results["cancelled"],
+            cancelled=self._cancelled.recent(now),
         )
         if not stuck_calls:
             return activity

@@ -138,7 +138,7 @@ def _stuck_problem(activity: Mapping[str, Activity]) -> str | None:
     node, oldest = max(activity.items(), key=lambda item: item[1].stuck_seconds)
     text = f"a call on {node} still runs {format_duration(oldest.stuck_seconds)} after it was"
     location = f", in {oldest.stuck_location}" if oldest.stuck_location else ""
-    others = f" (and {count - 1} more)" if count > 1 else ""
+    others = f"; {count} calls are stuck" if count > 1 else ""
     return f"{text} cancelled{location}{others}"
 
 

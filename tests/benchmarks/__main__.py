@@ -14,6 +14,7 @@ LONG_BENCHMARKS = (
     "absence",
     "blocking",
     "crowd",
+    "functions",
     "jobs",
     "merge",
     "names",

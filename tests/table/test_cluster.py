@@ -163,7 +163,8 @@ async def test_stuck_call_is_marked_until_it_ends(autojump_clock):
     async with open_cluster(stubborn) as (caller, _worker):
         await call(caller, stubborn.options(timeout=1))
         await trio.sleep(8)
-        assert (await row_of(caller, "stubborn"))["problems"] == []
+        row = await row_of(caller, "stubborn")
+        assert (row["problems"], row["given_up"]) == ([], 1)
 
         await trio.sleep(2)
         text = problems(await row_of(caller, "stubborn"))["stuck"]

@@ -119,7 +119,7 @@ function findingItem(finding) {
 }
 
 function functionFindingItem({name, text}) {
-  return html("li", "", icon("away"), html("div", "", html("b", "name", name), `: ${text}.`));
+  return html("li", "", icon("away"), html("div", "", html("span", "name", html("b", "", name)), `: ${text}.`));
 }
 
 /** Create the hint for a node without peers: what discovery found, and how to start a second node. */
@@ -242,7 +242,7 @@ function drawProcess() {
     ["Event loop lag", `up to ${formatNumber(process.late_ms)} ms`, process.late_ms > 1000],
   ];
   for (const [name, jobs] of Object.entries(process.jobs ?? {})) {
-    if (snapshot.functions && name.startsWith("remote:")) continue; // The table of functions has it.
+    if (snapshot.functions && /^remote(-stream)?:/.test(name)) continue; // The table of functions has it.
     const states = ["running", "waiting", "submitted", "done", "failed"].filter((state) => jobs[state]);
     const counts = states.map((state) => `${formatNumber(jobs[state])} ${state}`);
     entries.push([`Jobs: ${name}`, counts.join(", ") || "none"]);
