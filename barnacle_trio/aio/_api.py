@@ -12,7 +12,6 @@ from barnacle_trio._util.asyncio_advice import add_asyncio_advice
 from ._context import ContextManagerProxy
 from ._guest import open_guest
 from ._objects import bind_unwrapped, call_in_trio, wrap
-from ._unwrapped import warn_if_unwrapped
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -47,7 +46,6 @@ def _for_asyncio(
     def open_proxy(*args: Any, **options: Any) -> Any:
         # Call the function now, so that invalid arguments raise here, as they do under Trio.
         manager = bind_unwrapped(trio_function, args, options)()
-        warn_if_unwrapped([*args, *options.values()])
         return ContextManagerProxy(manager, wrap)
 
     return open_proxy

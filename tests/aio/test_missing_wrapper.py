@@ -1,8 +1,6 @@
 """Functions for asyncio that are given to a node without `in_asyncio`."""
 
 import asyncio
-import gc
-from functools import partial
 
 import anyio
 import pytest
@@ -92,49 +90,6 @@ async def test_other_errors_get_no_advice(caplog):
                 await node.rpc(A, "m", "f")
             assert "in_asyncio" not in str(caught.value)
     assert "ran on Trio" not in caplog.text
-
-
-MODULE = """
-import anyio
-async def fetch(argument):
-    await anyio.sleep(0)
-    return argument
-async def never_awaits(argument):
-    return argument
-class Handler:
-    async def call(self, request, sender):
-        await anyio.sleep(0)
-"""
-
-
-@pytest.mark.parametrize(
-    ("imports", "warned"),
-    [
-        ("import asyncio", ["fetch", "Handler.call"]),
-        ("import trio", []),
-        ("from trio import sleep", []),
-    ],
-)
-@in_loop
-async def test_function_for_either_library_warns_once(imports, warned, caplog):
-    gc.collect()  # The code objects of the other cases are equal, and would count as checked.
-    module = {"__name__": "service"}
-    exec(imports + MODULE, module)  # noqa: S102 - a module whose imports the test chooses
-    functions = {
-        ("m", "fetch"): partial(module["fetch"]),
-        ("m", "quick"): module["never_awaits"],
-        ("m", "wrapped"): aio.in_asyncio(module["Handler"]().call),
-    }
-
-    async with open_memory_nodes(A) as (node,), anyio.create_task_group() as tasks:
-        for _ in range(2):
-            with node.expose(functions):
-                assert await node.rpc(A, "m", "fetch", 1) == 1
-        assert "Handler" not in caplog.text
-        await tasks.start(node.serve_process, "handler", module["Handler"]())
-        tasks.cancel_scope.cancel()
-
-    assert [message.split()[0] for message in caplog.messages if "in_asyncio" in message] == warned
 
 
 @in_loop
