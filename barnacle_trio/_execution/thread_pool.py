@@ -25,6 +25,7 @@ from sniffio import current_async_library_cvar
 
 from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio._util.mock_clock import follow_real_time, has_mock_clock
+from barnacle_trio._util.soon import current_soon
 from barnacle_trio._util.stacks import thread_frames
 from .limit import CapacityLimit
 
@@ -208,6 +209,7 @@ class SerialThread:
         self._delivered_at = 0.0
         self._is_hosted = False
         self._has_mock_clock = has_mock_clock()
+        self._soon = current_soon()
         self._token = trio.lowlevel.current_trio_token()
 
     @property
@@ -253,13 +255,14 @@ class SerialThread:
             call = call.next
 
     def deliver_soon(self, call: ThreadCall) -> None:
-        """Deliver a call that has finished during a handoff, in the next pass of the event loop."""
+        """Deliver a call that has finished during a handoff, once its submitter has returned."""
 
         async def deliver() -> None:
             self.deliver()
 
         self._finished.append(call)
-        trio.lowlevel.spawn_system_task(deliver, context=Context())
+        if not self._soon.try_call(self.deliver):
+            trio.lowlevel.spawn_system_task(deliver, context=Context())
 
     def deliver(self) -> None:
         """Mark the finished calls as done, and notify their owners."""

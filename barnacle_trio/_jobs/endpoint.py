@@ -8,12 +8,15 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
+from functools import partial
 from typing import Any, NoReturn
 
 import outcome
 import trio
 
 from barnacle_trio._names import NodeName
+from barnacle_trio._util.soon import current_soon
 from barnacle_trio.distribution._connections.connection import Connection
 from barnacle_trio.distribution._processes.inbox import NO_MESSAGE, Down, Inbox
 from barnacle_trio.distribution._processes.router import Processes
@@ -41,6 +44,7 @@ class Endpoint:
     """The Erlang process through which a submitter or a worker (the "owner") exchanges messages.
 
     The owner handles all messages synchronously, in the ``step`` callback that it passes to `run`.
+    That callback may run outside the owner's task; see `Soon`.
 
     Sending never waits, and never calls back into the owner.
     """
@@ -60,6 +64,8 @@ class Endpoint:
         self._unsent: dict[Connection, deque[control.Message]] = {}
         self._senders: set[trio.CancelScope] = set()  # Of the tasks that send these messages.
 
+        self._soon = current_soon()
+        self._step_without_task: Callable[[], None]
         self._is_woken = False
         self._sleeper = trio.lowlevel.ParkingLot()
         self._timer = trio.CancelScope()
@@ -73,6 +79,7 @@ class Endpoint:
           ProcessExit: another process made this one exit.
           NodeLeft: the node was closed.
         """
+        self._step_without_task = partial(copy_context().run, self._step_if_woken, step)
         while True:
             self._deadline = math.inf
             with trio.CancelScope() as self._timer:
@@ -88,9 +95,23 @@ class Endpoint:
                         await self._sleeper.park()
 
     def wake(self) -> None:
-        """Make `run` call its ``step`` callback again soon."""
+        """Have the ``step`` callback of `run` called again soon."""
         if not self._is_woken:
             self._is_woken = True
+            if self._sleeper and not self._soon.try_call(self._step_without_task):
+                self._sleeper.unpark()
+
+    def _step_if_woken(self, step: Callable[[], object]) -> None:
+        """Call ``step`` on behalf of the task in `run`, which goes on sleeping."""
+        if not self._is_woken or not self._sleeper:  # The task has woken up for another reason.
+            return
+
+        self._is_woken = False
+        try:
+            step()
+        except BaseException as error:  # noqa: ASYNC103 - `run` raises it
+            self._end = error
+        if self._end is not None:
             self._sleeper.unpark()
 
     def set_deadline(self, deadline: float) -> None:

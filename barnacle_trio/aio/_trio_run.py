@@ -14,6 +14,7 @@ import trio
 from outcome import Outcome
 
 from barnacle_trio._util.host_loop import host_loop
+from barnacle_trio._util.soon import current_soon
 
 # Windows' default loop cannot watch sockets. With kqueue, Trio crashes if a callback of the loop
 # cancels a task whose socket has just become ready, which handling a message can do.
@@ -78,6 +79,7 @@ class TrioRun:
 
         run._loops[loop] = on_detached
         run._choose_reading_loop()
+        loop.call_soon(current_soon().flush)  # The loop that was to do this may be paused.
         run.token.run_sync_soon(trio.lowlevel.spawn_system_task, run._host, loop, main)
         run._notify_loops()
         return run
