@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager
+from contextvars import Context
 from typing import Any, TypeVar
 
 import trio
 
 from barnacle_trio._util.user_code import Contained, log_cleanup_error
 from .containment import call_contained
-from .executor import Encoder, Executor
+from .executor import CANCELLED, CallSpec, Encoder, Executor, Submission
 from .failure import Failure
 from .item_buffer import ItemBuffer
 from .running import track_coroutine
@@ -38,6 +39,21 @@ class AsyncioExecutor(Executor):
     def run_inline(self, args: Sequence[Any]) -> Coroutine[Any, Any, Any]:
         return call_contained(self.name, run_in_asyncio, (self._loop, self.name, self._call, args))
 
+    def submit_serial(
+        self, calls: Sequence[CallSpec], on_done: Callable[[int, Any], object]
+    ) -> Submission:
+        if not _is_current_loop(self._loop):  # Each call then fails, and says why.
+            return super().submit_serial(calls, on_done)
+
+        submission = _AsyncioSubmission(self, calls, on_done)
+        submission.schedule_next()
+        return submission
+
+    def start_task(self, args: Sequence[Any], context: Context) -> asyncio.Task[Any]:
+        """Start one call. The loop's task factory is not used, as in `open_asyncio_task`."""
+        coroutine = _keep_loop_running(self._call, (args,))
+        return asyncio.Task(coroutine, loop=self._loop, context=context)
+
     async def iterate(self, args: Sequence[Any], buffer: ItemBuffer) -> Failure | None:
         task_args = (self._loop, self.name, self._produce, args, buffer)
         failure: Failure | None = await call_contained(self.name, run_in_asyncio, task_args)
@@ -59,6 +75,41 @@ class AsyncioExecutor(Executor):
                 while buffer.is_full:
                     has_changed.clear()
                     await has_changed.wait()
+
+
+class _AsyncioSubmission(Submission):
+    """Submitted calls that run in asyncio tasks. No Trio task waits for them."""
+
+    _executor: AsyncioExecutor
+    _task: asyncio.Task[Any] | None = None  # Of the current call.
+
+    def schedule_next(self) -> None:
+        if self._index == len(self._calls):
+            return
+
+        self._task = self._executor.start_task(*self._calls[self._index])
+        self._task.add_done_callback(self._on_task_done)
+        if self._index in self._cancelled:
+            self._task.cancel("the call was cancelled")
+
+    def _cancel(self, index: int) -> None:
+        # A second cancellation would interrupt the function's cleanup.
+        if index == self._index and index not in self._cancelled and self._task is not None:
+            self._task.cancel("the call was cancelled")
+        self._cancelled.add(index)
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        self._task = None
+        name = self._executor.name
+        error = _cancelled_error(name) if task.cancelled() else task.exception()
+        if error is None:
+            self._finish(task.result())
+        elif self._index not in self._cancelled:
+            self._finish(Failure.capture(error))
+        else:
+            if not task.cancelled():
+                log_cleanup_error(name, error)
+            self._finish(CANCELLED)
 
 
 async def run_in_asyncio(
@@ -118,10 +169,14 @@ def get_result(task: asyncio.Task[T], name: str) -> T:
     """Return a finished task's result or raise its error; `RuntimeError` if it was cancelled."""
     try:
         if task.cancelled():
-            raise RuntimeError(f"the asyncio task of {name} was cancelled")
+            raise _cancelled_error(name)
         return task.result()
     finally:
         del task  # The traceback of its exception refers to this frame.
+
+
+def _cancelled_error(name: str) -> RuntimeError:
+    return RuntimeError(f"the asyncio task of {name} was cancelled")
 
 
 async def _keep_loop_running(function: Callable[..., Coroutine[Any, Any, T]], args: Any) -> T:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import trio
 
@@ -33,6 +33,8 @@ TIMEOUT_MARGIN = 0.1
 # The range of the delays, in seconds, between attempts to reach the node of waiting calls again.
 MIN_REDIAL_DELAY = 0.05
 MAX_REDIAL_DELAY = 0.5
+
+Submit: TypeAlias = Callable[[Definition, CallOptions, Any, Shape], Awaitable[Job]]
 
 
 class CallRoute:
@@ -150,9 +152,16 @@ class Caller:
         return within_limits(limits, definition.signature.dump_request, args, kwargs)
 
     async def run(
-        self, function: RemoteFunction[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+        self,
+        function: RemoteFunction[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        submit: Submit | None = None,
     ) -> Any:
-        """Call a function, and return its result; see `Node.run`."""
+        """Call a function, and return its result; see `Node.run`.
+
+        ``submit`` replaces `submit_with_timeout`, which is the only step that needs a Trio task.
+        """
         definition = call_definition(function, "run")
         options = options_of(function)
         request = self.dump_request(definition, args, kwargs)
@@ -160,10 +169,7 @@ class Caller:
 
         span = start_client_span(definition.name, request)
         try:
-            if options.timeout == math.inf:
-                job = await self.submit(definition, options, request, shape)
-            else:
-                job = await self._submit_with_timeout(definition, options, request, shape)
+            job = await (submit or self.submit_with_timeout)(definition, options, request, shape)
             record_worker(span, job.node)
             result = load_result(definition, job, self.directory)
         except BaseException as error:
@@ -180,7 +186,7 @@ class Caller:
     ) -> Job:
         """Run the job for a call, without converting anything or enforcing ``timeout``."""
         now = trio.current_time()
-        deadline = now + options.timeout * (1 - TIMEOUT_MARGIN)
+        deadline = job_deadline(options, now)
         start_limit = None
         if options.start_timeout < math.inf:
             create_error = partial(self.directory.overloaded_error, definition, options)
@@ -200,12 +206,20 @@ class Caller:
             return
         raise self.directory.overloaded_error(definition, options)
 
-    async def _submit_with_timeout(
+    async def submit_with_timeout(
         self, definition: Definition, options: CallOptions, request: Any, shape: Shape
     ) -> Job:
+        """Like `submit`, but enforce ``timeout``."""
+        if options.timeout == math.inf:
+            return await self.submit(definition, options, request, shape)
         with trio.move_on_after(options.timeout):
             return await self.submit(definition, options, request, shape)
         raise self.directory.timeout_error(definition, options)
+
+
+def job_deadline(options: CallOptions, now: float) -> float:
+    """Return the `PendingJob.deadline` for a call that starts now."""
+    return now + options.timeout * (1 - TIMEOUT_MARGIN)
 
 
 def call_definition(function: object, method: str) -> Definition:

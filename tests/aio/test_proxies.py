@@ -76,5 +76,6 @@ async def test_resource_of_singleton_on_trio_works_from_asyncio():
 async def test_proxy_lists_methods_and_equals_itself():
     async with open_member() as node:
         assert {"lock", "run", "nodes"} <= set(dir(node))
+        assert {"value", "wait_value"} <= set(dir(node.nodes))
         assert {node.nodes} == {node.nodes}
         assert node.nodes != node.hidden_nodes

@@ -12,8 +12,17 @@ from functools import partial, wraps
 import anyio
 import pytest
 import sniffio
+import trio
 
-from barnacle_trio import ConfigurationError, ConversionError, RemoteError, aio, remote
+from barnacle_trio import (
+    ConfigurationError,
+    ConversionError,
+    Overloaded,
+    RemoteError,
+    aio,
+    current_node,
+    remote,
+)
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 
@@ -63,6 +72,11 @@ async def library(argument: int = 0) -> str:
 
 @remote
 async def libraries(argument: int = 0) -> AsyncIterator[str]:
+    raise NotImplementedError
+
+
+@remote(max_concurrent=1)
+async def one_at_a_time(argument: int) -> str:
     raise NotImplementedError
 
 
@@ -362,3 +376,55 @@ async def test_stream_without_its_block_says_what_to_write():
 async def test_workers():
     async with serving(compose) as caller:
         assert await caller.workers(compose) == [B]
+
+
+@in_loop
+async def test_call_that_no_worker_takes_is_shed_and_never_runs():
+    started = []
+    has_started = asyncio.Event()
+    is_released = asyncio.Event()
+
+    async def wait(argument):
+        started.append(argument)
+        has_started.set()
+        await is_released.wait()
+        return "done"
+
+    async with serving(one_at_a_time.implement(wait)) as node:
+        first = asyncio.create_task(node.run(one_at_a_time, 1))
+        await has_started.wait()
+        with pytest.raises(Overloaded):
+            await node.run(one_at_a_time.options(start_timeout=0.01, timeout=60), 2)
+        with pytest.raises(TimeoutError, match="did not finish"):
+            await node.run(one_at_a_time.options(timeout=0.01), 3)
+
+        is_released.set()
+        assert await first == await node.run(one_at_a_time, 4) == "done"
+    assert started == [1, 4]
+
+
+@in_loop
+async def test_nested_call_frees_the_slot_of_its_caller():
+    async def count_down(argument):
+        rest = await current_node().run(one_at_a_time, argument - 1) if argument else ""
+        return f"{argument} {rest}"
+
+    async with serving(one_at_a_time.implement(count_down)) as node:
+        assert await node.run(one_at_a_time, 2) == "2 1 0 "
+
+
+@in_loop
+async def test_calls_start_no_trio_task():
+    class TaskCounter(trio.abc.Instrument):
+        count = 0
+
+        def task_spawned(self, task):
+            self.count += 1
+
+    counter = TaskCounter()
+    async with serving(compose) as node:
+        await node.run(compose, "first")
+        trio.lowlevel.add_instrument(counter)
+        for _ in range(50):
+            await node.run(compose.options(timeout=60), "a")
+    assert counter.count < 50  # The node's periodic work starts some.
