@@ -85,6 +85,16 @@ class Feeder:
         """Whether the results of all submitted jobs were read."""
         return not self._open_jobs
 
+    @property
+    def unread_results(self) -> int:
+        """The number of finished jobs that wait for the reader."""
+        return self._open_jobs - len(self._pending)
+
+    @property
+    def room(self) -> int:
+        """The number of further jobs that may be submitted now, if they are small."""
+        return min(MAX_OPEN_JOBS - self._open_jobs, self._submitter.capacity - len(self._unsent))
+
     async def run(self, arguments: Arguments) -> None:
         """Submit all jobs, and wait for their results. If cancelled, cancel the jobs."""
         self._last_checkpoint = perf_counter()  # The body of the block has run in the meantime.
@@ -221,6 +231,11 @@ class JobResults(trio.abc.ReceiveChannel[Job[Result]]):
         self._channel = channel
         self._feeder = feeder
         self._last_checkpoint = -math.inf
+
+    @property
+    def has_arrived_items(self) -> bool:
+        """Whether the next job can be received without waiting."""
+        return self._feeder.unread_results > 0
 
     def receive_nowait(self) -> Job[Result]:
         """Return the next finished job, or raise `trio.WouldBlock`."""

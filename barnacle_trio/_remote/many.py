@@ -31,18 +31,26 @@ MIN_TIMEOUT_TO_SEND_AHEAD = 10 * AHEAD_TIMEOUT
 
 
 def open_calls(
-    caller: Caller, function: Any, arguments: Arguments
+    caller: Caller,
+    function: Any,
+    arguments: Arguments,
+    feeder_class: Callable[..., CallFeeder] | None = None,
 ) -> AbstractAsyncContextManager[JobResults]:
     """Check the function, and return the block in which it is called for each argument."""
     caller.host.check_open()
     definition = call_definition(function, "run_many")
     definition.signature.check_binding([None], {})
-    return Block(_open_calls(caller, definition, options_of(function), arguments))
+    options = options_of(function)
+    return Block(_open_calls(caller, definition, options, arguments, feeder_class or CallFeeder))
 
 
 @asynccontextmanager
 async def _open_calls(
-    caller: Caller, definition: Definition, options: CallOptions, arguments: Arguments
+    caller: Caller,
+    definition: Definition,
+    options: CallOptions,
+    arguments: Arguments,
+    feeder_class: Callable[..., CallFeeder],
 ) -> AsyncIterator[JobResults]:
     if not caller.is_connected(options.node):
         with trio.move_on_after(options.timeout) as scope:
@@ -52,12 +60,12 @@ async def _open_calls(
 
     with caller.route(options.node) as route:
         get_submitter = partial(route.submitter, definition)
-        create_feeder = partial(_CallFeeder, get_submitter, definition, options, caller)
+        create_feeder = partial(feeder_class, get_submitter, definition, options, caller)
         async with open_jobs(create_feeder, arguments) as results:
             yield results
 
 
-class _CallFeeder(Feeder):
+class CallFeeder(Feeder):
     """Submits the calls of one `Node.run_many` block.
 
     Arguments are read ahead. The time for which a call waits behind other calls of the block does
@@ -141,13 +149,16 @@ class _CallFeeder(Feeder):
         self._calls.move_to_end(job)
         return True
 
+    def _request_for(self, argument: Any) -> Any:
+        return self._caller.dump_request(self._definition, [argument], {})
+
     def _create_job(self, argument: Any) -> PendingJob | Job:
         if self._not_served is not None:  # Each further call would wait for the same error.
             raise copy_exception(self._not_served)
 
         span = None
         try:
-            request = self._caller.dump_request(self._definition, [argument], {})
+            request = self._request_for(argument)
             span = start_client_span(self._definition.name, request)
             job = self._submitter.create_job(self, self, request, self._policy)
         except BaseException as error:

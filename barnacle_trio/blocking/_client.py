@@ -16,13 +16,16 @@ from barnacle_trio._barnacle.options import check_strategy
 from barnacle_trio._errors import ConfigurationError, PeerUnreachable
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName, is_valid_host
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio._node.open import MAX_MESSAGE
 from barnacle_trio._remote.function import RemoteFunction, definition_of, options_of
+from barnacle_trio._remote.reading import open_stream
 from barnacle_trio._strategy import AnyStrategy
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
+from ._feeder import open_calls_from_thread
 from ._loop import LoopPerProcess
-from ._operation import CallerIterator, Loop, Operation, iterate_blocking, run_blocking
+from ._operation import Loop, Operation, iterate_blocking, run_blocking
 from ._session import ClientSettings, Session, open_session
 
 if TYPE_CHECKING:
@@ -33,7 +36,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Argument = TypeVar("Argument")
 
-# How many items of a stream may wait for the caller's thread, in addition to the node's buffer.
+# The loop stops forwarding the items of a stream while more than this many are unread.
 STREAM_READ_AHEAD = 16
 
 
@@ -149,12 +152,12 @@ class Client:
         unfinished calls. Iterating can raise `ClusterUnreachable`.
         """
         operation = Operation(self._loop())
-        source = CallerIterator(operation, arguments)
+        iterator = iter(arguments)
 
         # With more read-ahead, each request for an argument would wait behind many results.
         with iterate_blocking(
             operation,
-            lambda node: node.run_many(function, source),
+            partial(open_calls_from_thread, operation, function, iterator),
             read_ahead=1,
             needs_discovery=_needs_discovery(function),
         ) as done:
@@ -187,7 +190,7 @@ class Client:
 
         with iterate_blocking(
             Operation(self._loop()),
-            lambda node: node.stream(function, *args, **kwargs),
+            lambda node: open_stream(runtime_of(node).caller, function, args, kwargs),
             read_ahead=STREAM_READ_AHEAD,
             needs_discovery=_needs_discovery(function),
         ) as items:

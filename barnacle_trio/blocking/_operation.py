@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from queue import Empty, SimpleQueue
+from time import perf_counter
 from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import trio
@@ -16,8 +17,23 @@ from ._loop import WAKE_INTERVAL
 from ._session import Session
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
-OpenItems: TypeAlias = Callable[[Node], AbstractAsyncContextManager[AsyncIterable[T]]]
+# Limits for the items that the loop forwards before it waits for the caller. The time bounds the
+# memory of large items, which could otherwise keep arriving during the batch.
+MAX_BATCH_ITEMS = 256
+MAX_BATCH_SECONDS = 0.002
+
+
+class Items(Protocol[T_co]):
+    """The items of a stream, or the jobs of `Node.run_many`."""
+
+    @property
+    def has_arrived_items(self) -> bool: ...
+    def __aiter__(self) -> AsyncIterator[T_co]: ...
+
+
+OpenItems: TypeAlias = Callable[[Node], AbstractAsyncContextManager[Items[T]]]
 
 
 class Loop(Protocol):
@@ -56,6 +72,10 @@ class Operation:
     def start(self, function: Callable[[Session], Awaitable[object]]) -> None:
         """Start the task. Its last message is the outcome of ``function``."""
         self.loop.start_task(partial(self._run, function))
+
+    def call_in_caller(self, function: Callable[[], None]) -> None:
+        """Have the caller's thread call a function, once it has received all earlier items."""
+        self.post(_Request(function))
 
     def cancel(self) -> None:
         """Cancel the task, without waiting for it."""
@@ -112,20 +132,21 @@ def iterate_blocking(
 ) -> Iterator[Iterator[T]]:
     """Enter an async context manager in the loop, and yield a blocking iterator over its items.
 
-    The task stays about ``read_ahead`` items ahead of the caller. Leaving the block cancels it.
+    The task forwards the items that have arrived as a batch, because a thread switch costs far more
+    than an item. It then waits while more than ``read_ahead`` items are unread. Leaving the block
+    cancels the task.
     """
-    free_slots = trio.Semaphore(read_ahead)
+    unread = _UnreadItems(operation, read_ahead)
 
     async def forward(session: Session) -> None:
         with session.reachability.required(needs_discovery) as scope:
             async with open_items(session.node) as items:
                 operation.post(_Item(None))  # This lets the caller enter its block.
-                async for item in items:
-                    operation.post(_Item(item))
+                while count := await _forward_batch(items, operation):
                     with session.reachability.suspended(scope):
-                        await free_slots.acquire()
+                        await unread.add(count)
 
-    iterator: _ItemIterator[T] = _ItemIterator(operation, free_slots)
+    iterator: _ItemIterator[T] = _ItemIterator(operation)
     try:
         operation.start(forward)
         if isinstance(first := operation.receive(), Error):
@@ -138,15 +159,49 @@ def iterate_blocking(
         operation.loop.wait_for_cleanup()
 
 
+async def _forward_batch(items: Items[Any], operation: Operation) -> int:
+    """Wait for an item, and post it and those that follow immediately. Return their number."""
+    count = 0
+    async for item in items:
+        operation.post(_Item(item))
+        count += 1
+        if count == 1:
+            deadline = perf_counter() + MAX_BATCH_SECONDS
+        if not items.has_arrived_items or count == MAX_BATCH_ITEMS or perf_counter() > deadline:
+            break
+    return count
+
+
+class _UnreadItems:
+    """Counts, in the loop, the items that the caller has yet to read."""
+
+    def __init__(self, operation: Operation, limit: int) -> None:
+        self._operation = operation
+        self._limit = limit
+        self._count = 0
+        self._waiter = trio.lowlevel.ParkingLot()
+
+    async def add(self, count: int) -> None:
+        """Count the items that were just posted, and wait while too many are unread."""
+        self._count += count
+        remove = partial(self._remove, count)
+        self._operation.call_in_caller(lambda: self._operation.loop.call_soon(remove))
+        while self._count > self._limit:
+            await self._waiter.park()
+
+    def _remove(self, count: int) -> None:
+        self._count -= count
+        self._waiter.unpark()
+
+
 class _ItemIterator(Generic[T]):
     """The caller's end of an iteration.
 
     This is not a generator, because a generator that Ctrl-C has interrupted looks exhausted.
     """
 
-    def __init__(self, operation: Operation, free_slots: trio.Semaphore) -> None:
+    def __init__(self, operation: Operation) -> None:
         self._operation = operation
-        self._free_slots = free_slots
         self._is_finished = False
         self._abort_reason: str | None = None
 
@@ -162,7 +217,6 @@ class _ItemIterator(Generic[T]):
         try:
             message = self._operation.receive()
             if isinstance(message, _Item):
-                self._operation.loop.call_soon(self._free_slots.release)
                 item: T = message.value
                 return item
         except BaseException:
@@ -179,33 +233,3 @@ class _ItemIterator(Generic[T]):
         self._operation.cancel()
         self._abort_reason = reason
         self._operation.post(Error(trio.ClosedResourceError(reason)))
-
-
-class CallerIterator(Generic[T]):
-    """An async iterator for the loop, which advances a user's iterator in the caller's thread.
-
-    The iterator may block, or work only in that thread, as database cursors do. It is advanced only
-    when the loop asks for a value, so it may change an object that it has yielded before.
-    """
-
-    def __init__(self, operation: Operation, iterable: Iterable[T]) -> None:
-        self._operation = operation
-        self._iterator = iter(iterable)
-        self._send, self._receive = trio.open_memory_channel[Outcome[T]](1)
-
-    def __aiter__(self) -> CallerIterator[T]:
-        return self
-
-    async def __anext__(self) -> T:
-        self._operation.post(_Request(self._advance))
-        return (await self._receive.receive()).unwrap()
-
-    def _advance(self) -> None:
-        outcome: Outcome[T]
-        try:
-            outcome = Value(next(self._iterator))
-        except StopIteration:
-            outcome = Error(StopAsyncIteration())
-        except Exception as error:
-            outcome = Error(error)
-        self._operation.loop.call_soon(partial(self._send.send_nowait, outcome))

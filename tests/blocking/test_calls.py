@@ -4,13 +4,16 @@ import asyncio
 import itertools
 import sqlite3
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from queue import SimpleQueue
 
 import pytest
 import trio
 
 from barnacle_trio import ConversionError, blocking, open_node, remote
+from barnacle_trio.testing import open_client
 from tests.blocking.programs import require_modules, wait_until
 from tests.blocking.worker import COOKIE, Order, OutOfStock, count, discount, double, hang
 from tests.support.beam import unique
@@ -38,6 +41,11 @@ with blocking.Client(connect_timeout=30) as client:
         *calls, request = exporter.get_finished_spans()
         print(*(request.name for span in calls if span.parent == request.context))
 """
+
+
+@remote(max_concurrent=1)
+async def one_at_a_time(number: int) -> int:
+    raise NotImplementedError
 
 
 def test_run(worker, client):
@@ -188,3 +196,63 @@ def test_call_from_own_thread_is_refused(worker):
     with blocking.Client(strategy, cookie=COOKIE) as client:
         assert client.run(double, 2) == 4
     assert "from its own thread" in errors[0]
+
+
+def test_run_many_fails_only_the_call_with_a_bad_argument(worker, client):
+    with client.run_many(double, [1, "two", 3]) as done:
+        jobs = {job.argument: job for job in done}
+
+    assert (jobs[1].result, jobs[3].result) == (2, 6)
+    with pytest.raises(ConversionError):
+        _ = jobs["two"].result
+
+
+def test_run_many_sends_an_argument_while_the_next_blocks():
+    seen = SimpleQueue()
+
+    async def record(number):
+        seen.put(number)
+        return number
+
+    def numbers():
+        for number in range(200):
+            yield number
+            assert seen.get(timeout=60) == number
+
+    with (
+        open_client(double.implement(record)) as client,
+        client.run_many(double, numbers()) as done,
+    ):
+        assert len(list(done)) == 200
+
+
+def test_run_many_reads_few_arguments_ahead_of_slow_calls():
+    async def slowly(number):
+        await trio.sleep(0.05)
+        return number
+
+    numbers = itertools.count()
+    with (
+        open_client(one_at_a_time.implement(slowly)) as client,
+        client.run_many(one_at_a_time, numbers) as done,
+    ):
+        next(done)
+    assert next(numbers) < 20
+
+
+def test_stream_stops_for_a_reader_that_pauses():
+    produced = [0]
+
+    async def large_items(limit, *, fail=False):
+        for produced[0] in range(limit):
+            yield "x" * 100_000
+
+    def has_stopped():
+        before = produced[0]
+        time.sleep(0.2)
+        return produced[0] == before
+
+    with open_client(count.implement(large_items)) as client, client.stream(count, 2000) as items:
+        next(items)
+        wait_until(has_stopped)
+        assert produced[0] < 500
