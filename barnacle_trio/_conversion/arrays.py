@@ -69,7 +69,7 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
         _check_shape(value.shape)
         spend_bytes(value.nbytes)
 
-        data = value.astype(_DTYPES[nx_type], copy=False).tobytes()
+        data = _to_bytes(value.astype(_DTYPES[nx_type], copy=False))
         term = {_TYPE: nx_type, _SHAPE: value.shape, _DATA: data}
         return term | {_BOOL: True} if value.dtype.kind == "b" else term
 
@@ -93,6 +93,17 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
         return array
 
     return Conversion("ndarray", dump, load, {np.ndarray}, {(dict,)})
+
+
+def _to_bytes(array: Any) -> bytes:
+    """Return an array's data. A received array that is passed on already has it as `bytes`."""
+    owner = array
+    # Every view must be read-only, because an unpickled array can write to its `bytes`.
+    while type(owner) is type(array) and not owner.flags.writeable:
+        owner = owner.base
+    if type(owner) is bytes and len(owner) == array.nbytes and array.flags.c_contiguous:
+        return owner
+    return bytes(array.tobytes())
 
 
 def _scalar_classes(annotation: Any) -> list[type]:

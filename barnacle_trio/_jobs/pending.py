@@ -105,6 +105,7 @@ class WorkerLink:
 
     # The session.
     has_replied: bool = False  # Whether the worker is known to have opened the session.
+    accepts_split: bool = False  # See `protocol.pack_payload`.
     reserved: int = 0  # The number of ready jobs that was last announced to this worker.
     reported_deadline: float = math.inf  # From the last `BacklogReport` for this worker.
     sends_ahead: bool = False  # Whether the worker was invited to send advance grants.

@@ -7,9 +7,10 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import Any, NamedTuple, TypeAlias
 
-from barnacle_trio.etf import Atom, Limits, Pid
+from barnacle_trio.etf import Atom, Limits, Pid, decode
 from barnacle_trio.etf._encode import VERSION as ETF_VERSION
-from barnacle_trio.etf._encode import EncodedParts, encode_bare
+from barnacle_trio.etf._encode import EncodedParts, as_binary, encode_bare
+from barnacle_trio.etf._split import decode_split, split
 from barnacle_trio.etf._terms import Encoded
 
 VERSION = 1
@@ -45,6 +46,7 @@ MAX_BYTES = Atom("max_bytes")
 TIME_LEFT = Atom("time_left")
 DECLARATION = Atom("declaration")
 ABANDONED = Atom("abandoned")
+SPLIT = Atom("split")
 ALONE = Atom("alone")
 FAILURE = Atom("failure")
 
@@ -57,7 +59,7 @@ SHARED_MESSAGE_BYTES = 32 * 1024
 ENVELOPE_BYTES = 1024
 ENTRY_BYTES = 48
 
-# An encoded argument or result. A message carries it as a binary; see `etf._encode.as_binary`.
+# An encoded argument or result. See `pack_payload` for its form in a message.
 Payload: TypeAlias = bytes | EncodedParts
 # If the parts of a payload are smaller than this on average, joining them is cheaper.
 MIN_PART_BYTES = 4096
@@ -152,6 +154,34 @@ def encode_payload(term: Any, limits: Limits) -> Payload:
     if isinstance(payload, EncodedParts) and len(payload) < MIN_PART_BYTES * len(payload.parts):
         return bytes(payload)
     return payload
+
+
+def pack_payload(payload: Payload, *, may_split: bool) -> Any:
+    """Return the term that carries a payload in a message: a binary, or a list of three.
+
+    The receiver gets the large binary in the middle of such a list without copying it.
+    """
+    if may_split and isinstance(payload, EncodedParts) and (parts := split(payload)):
+        return parts
+    return as_binary(payload)
+
+
+def packed_size(packed: Any) -> int | None:
+    """Return the size of the payload in a term from `pack_payload`, or None if it is malformed."""
+    match packed:
+        case bytes():
+            return len(packed)
+        case list([bytes(), bytes(), bytes()]):
+            return sum(map(len, packed))
+    return None
+
+
+def decode_payload(packed: Any, limits: Limits) -> Any:
+    """Decode a well-formed term from `pack_payload`. This can raise `DecodeError`."""
+    if type(packed) is bytes:
+        return decode(packed, limits=limits)
+    before, binary, after = packed
+    return decode_split(before, binary, after, limits)
 
 
 def payload_term(payload: Payload) -> Encoded:

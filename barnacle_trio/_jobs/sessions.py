@@ -11,8 +11,8 @@ from barnacle_trio._execution.failure import DETAILS_LIMITS, Failure
 from barnacle_trio._names import NodeName
 from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
-from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, decode, encode
-from barnacle_trio.etf._encode import as_binary, encode_bare
+from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, encode
+from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
 from . import protocol
 from .endpoint import Endpoint, node_of
@@ -138,6 +138,7 @@ class SubmitterSession:
 
         max_bytes = options.get(protocol.MAX_BYTES)
         self._max_result_bytes = max_bytes if type(max_bytes) is int else self._limits.max_bytes
+        self._accepts_split = options.get(protocol.SPLIT) is True
         self._results: list[tuple[Any, ...]] = []  # Not sent yet.
         self._result_bytes = 0
 
@@ -154,7 +155,8 @@ class SubmitterSession:
     def _exchange_declarations(self, own: ServedDeclaration | None, caller_term: Any) -> None:
         if own is not None:
             self._adapt = own.adapter_for(caller_term)
-        self.send((protocol.OPENED, None if own is None else own.term, self._scheduler.capacity))
+        event = (protocol.OPENED, None if own is None else own.term, self._scheduler.capacity)
+        self.send((*event, {protocol.SPLIT: True}) if self._accepts_split else event)
 
     def handle_command(self, command: tuple[Any, ...], now: float) -> None:
         match command:
@@ -191,7 +193,8 @@ class SubmitterSession:
         if type(entry) is not tuple or len(entry) != 3:
             return None
         key, payload, metadata = entry
-        if type(key) is not int or type(payload) is not bytes or key in self.requests:
+        size = protocol.packed_size(payload)
+        if type(key) is not int or size is None or key in self.requests:
             return None
 
         if self._scheduler.suspended_turns >= HARD_SUSPENDED_LIMIT:
@@ -199,7 +202,7 @@ class SubmitterSession:
             return None
 
         try:
-            argument = decode(payload, limits=self._limits)
+            argument = protocol.decode_payload(payload, self._limits)
         except DecodeError:  # Another worker may have higher limits.
             self._add_result(key, LOST, encode(SYSTEM_LIMIT))
             return None
@@ -208,7 +211,7 @@ class SubmitterSession:
             argument = self._adapt(argument)
 
         alone = type(metadata) is dict and metadata.get(protocol.ALONE) is True
-        request = JobRequest(self.reservation.lane, self, key, argument, len(payload), alone)
+        request = JobRequest(self.reservation.lane, self, key, argument, size, alone)
         self.requests[key] = request
         return request
 
@@ -272,7 +275,8 @@ class SubmitterSession:
         if self._results and self._result_bytes + size > protocol.SHARED_MESSAGE_BYTES:
             self.send_results()
 
-        self._results.append((key, status, as_binary(payload), metadata))
+        packed = protocol.pack_payload(payload, may_split=self._accepts_split)
+        self._results.append((key, status, packed, metadata))
         self._result_bytes += size
         self._sessions.with_results[self] = None
 

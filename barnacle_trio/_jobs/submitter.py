@@ -21,8 +21,8 @@ from barnacle_trio.distribution._processes.groups import Scope
 from barnacle_trio.distribution._processes.inbox import NORMAL, Down, NodeLeft
 from barnacle_trio.distribution._processes.router import Processes
 from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
-from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference, decode
-from barnacle_trio.etf._encode import as_binary, encode_bare
+from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference
+from barnacle_trio.etf._encode import encode_bare
 from . import protocol
 from .backpressure import current_backpressure
 from .dispatcher import Dispatcher, process_down
@@ -350,7 +350,7 @@ class Submitter:
             self._handle_event(worker, event, now)
         elif sender in self._related_workers:
             match event:
-                case (protocol.OPENED, term, _capacity) if self._declaration is not None:
+                case (protocol.OPENED, term, _capacity, *_) if self._declaration is not None:
                     self._declaration.compare(sender, term)
 
     def _handle_event(self, worker: WorkerLink, event: tuple[Any, ...], now: float) -> None:
@@ -362,7 +362,9 @@ class Submitter:
                     self._handle_result(worker, result, now)
             case (protocol.GRANT | protocol.ADVANCE as tag, *fields):
                 self._handle_grant(worker, fields, is_advance=tag is protocol.ADVANCE)
-            case (protocol.OPENED, term, int(capacity)) if self._declaration is not None:
+            case (protocol.OPENED, term, int(capacity), *rest) if self._declaration is not None:
+                options = rest[0] if rest and type(rest[0]) is dict else {}
+                worker.accepts_split = options.get(protocol.SPLIT) is True
                 worker.capacity = capacity
                 worker.fit = self._declaration.compare(worker.pid, term)
             case (protocol.RETURNED, list(attempts)):
@@ -389,17 +391,18 @@ class Submitter:
         if type(result) is not tuple or len(result) != 4:
             return
         attempt, status, payload, metadata = result
-        if type(attempt) is not int or type(payload) is not bytes:
+        size = protocol.packed_size(payload)
+        if type(attempt) is not int or size is None:
             return
 
         try:
-            value = decode(payload, limits=self._limits)
+            value = protocol.decode_payload(payload, self._limits)
         except DecodeError as error:
             self._dispatcher.abort(worker, attempt, DecodeError(f"the reply is {error}"))
             return
 
         if status is protocol.OK:
-            self._dispatcher.succeeded(worker, attempt, value, len(payload), now)
+            self._dispatcher.succeeded(worker, attempt, value, size, now)
         elif status is protocol.LOST:
             self._dispatcher.lost(worker, attempt, process_down(worker, value), now)
         elif status is protocol.TOO_LARGE:
@@ -434,7 +437,7 @@ class Submitter:
             entries = [
                 (
                     job.attempt,
-                    as_binary(job.payload),
+                    protocol.pack_payload(job.payload, may_split=worker.accepts_split),
                     _RETRY_METADATA if job.is_retry else _NO_METADATA,
                 )
                 for job in jobs
@@ -477,7 +480,11 @@ class Submitter:
         self._endpoint.send(worker.pid, worker.node, command)
 
     def _open(self, pid: Pid, node: NodeName) -> None:
-        options = {protocol.LEVEL: int(self._level), protocol.MAX_BYTES: self._limits.max_bytes}
+        options = {
+            protocol.LEVEL: int(self._level),
+            protocol.MAX_BYTES: self._limits.max_bytes,
+            protocol.SPLIT: True,
+        }
         if self._declaration is not None:
             options[protocol.DECLARATION] = self._declaration.term
             options[protocol.ABANDONED] = self._dispatcher.backlog.abandoned

@@ -88,3 +88,24 @@ def test_other_arrays_are_refused(value):
 def test_invalid_term_is_refused(fields, position):
     term = atom_map(type=U8, shape=(1,), data=b"\x01") | atom_map(**fields)
     assert load_error(term, np.ndarray).startswith(f"{position}: expected ")
+
+
+def test_received_array_is_passed_on_without_a_copy():
+    term = to_term(np.arange(6).reshape(2, 3), np.ndarray)
+    received = from_term(term, np.ndarray)
+
+    assert to_term(received, np.ndarray)[Atom("data")] is term[Atom("data")]
+    for view in (received.T, received[::-1], received[1:], received.view(">i8")):
+        assert np.array_equal(from_term(to_term(view, np.ndarray), np.ndarray), view)
+
+
+def test_term_ignores_later_changes_to_an_unpickled_array():
+    array = np.empty(0)
+    array.__setstate__(np.zeros(1000).__reduce__()[2])  # As pickle does.
+    assert type(array.base) is bytes
+    view = array.view()
+    view.flags.writeable = False
+    term = to_term(view, np.ndarray)
+    array[0] = 1
+
+    assert not from_term(term, np.ndarray).any()

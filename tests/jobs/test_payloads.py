@@ -3,8 +3,10 @@
 import pytest
 import trio
 
-from barnacle_trio._jobs.protocol import encode_payload, payload_term
-from barnacle_trio.etf import EncodeError, Limits, decode, encode
+from barnacle_trio import remote
+from barnacle_trio._jobs import protocol
+from barnacle_trio._jobs.protocol import decode_payload, encode_payload, pack_payload, payload_term
+from barnacle_trio.etf import DecodeError, EncodeError, Limits, decode, encode
 from barnacle_trio.etf._encode import LARGE_BINARY_BYTES, as_binary
 from tests.jobs.workers import OK, echo, open_shared_worker
 
@@ -12,6 +14,7 @@ LARGE = bytes(range(256)) * (LARGE_BINARY_BYTES // 100)
 TERMS = {
     "small": (1, b"small"),
     "binary": LARGE,
+    "one nested": {b"data": [1, LARGE, 2], b"shape": (2, 3)},
     "nested": {b"data": [LARGE, 1, LARGE], b"shape": (2, 3)},
     "many parts": [LARGE, *range(1000)],
 }
@@ -39,6 +42,64 @@ def test_large_binary_is_not_copied():
     binary = as_binary(encode_payload({"data": LARGE}, Limits()))
 
     assert any(part is LARGE for part in binary.parts)
+
+
+@each_term
+@pytest.mark.parametrize("may_split", [False, True])
+def test_packed_payload_is_decoded(term, may_split):
+    packed = decode(encode(pack_payload(encode_payload(term, Limits()), may_split=may_split)))
+
+    assert may_split or type(packed) is bytes
+    assert protocol.packed_size(packed) == len(encode(term))
+    assert decode_payload(packed, Limits()) == term
+    with pytest.raises(DecodeError):
+        decode_payload(packed, Limits(max_bytes=len(encode(term)) - 1))
+
+
+def test_split_binary_is_not_copied_by_its_receiver():
+    packed = pack_payload(encode_payload({b"data": LARGE}, Limits()), may_split=True)
+
+    assert decode_payload(packed, Limits())[b"data"] is LARGE
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        encode((b"ab", [b"m\0\0\0\2cd", 1])),
+        encode((b"ab", 1)) + b"j",
+        encode((b"ab", 1))[:-2] + b"R\0",
+        encode((b"ab", 1))[:-1],
+        b"\0" + encode(b"ab")[1:],
+    ],
+)
+def test_any_three_parts_mean_their_concatenation(data):
+    def outcome(packed):
+        try:
+            return decode_payload(packed, Limits())
+        except DecodeError as error:
+            return str(error)
+
+    for start in range(len(data)):
+        for end in range(start, len(data) + 1):
+            assert outcome([data[:start], data[start:end], data[end:]]) == outcome(data)
+
+
+async def test_argument_and_result_of_a_remote_function_are_split(a, b, nursery, monkeypatch):
+    @remote
+    async def same(data: bytes) -> bytes:
+        return data
+
+    def record(before, binary, after, limits):
+        sizes.append(len(binary))
+        return decode(before + binary + after, limits=limits)
+
+    sizes = []
+    monkeypatch.setattr(protocol, "decode_split", record)
+    await a.connect(b.name)
+    await nursery.start(b.serve, same)
+
+    assert await a.run(same, LARGE) == LARGE
+    assert sizes == [len(LARGE)] * 2
 
 
 def test_many_small_parts_are_joined():
