@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -12,6 +13,8 @@ from .counters import BUCKET_BOUNDS
 MAX_FUNCTIONS = 2000  # In a report, and in the table.
 MAX_TEXT_CHARS = 500
 MAX_NUMBER = 10**15
+
+_DIGEST = re.compile("[0-9a-f]{16}")
 
 
 class Declared(NamedTuple):
@@ -107,6 +110,8 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
     try:
         fields = json.loads(data)
         digest = _text(fields["digest"])
+        if not _DIGEST.fullmatch(digest):  # It is sent on to other peers.
+            raise ValueError("expected a hexadecimal digest")
         if fields["declared"] is None:
             declared = known[digest]
         else:

@@ -125,7 +125,7 @@ def test_functions_and_their_problems(cluster):
     expect(first).to_have_title(f"▲ 2 · {SHOP}")
 
     errors = []
-    for width, theme in ((1280, "light"), (1280, "dark"), (720, "light"), (340, "dark")):
+    for width, theme in ((1280, "light"), (970, "dark"), (720, "light"), (340, "dark")):
         page = cluster.open_tab(
             width=width, theme=theme, before_load=lambda page: page.on("pageerror", errors.append)
         )

@@ -20,6 +20,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, open_node, remote
+from barnacle_trio._node.node import runtime_of
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import run_python
 from tests.support.elixir import elixir_environment
@@ -771,3 +772,25 @@ async def test_drain_loses_no_call(elixir, workers, tmp_path):
         (tmp_path / "go").touch()
 
     assert (await draining.end(None)).code == 0
+
+
+async def test_waiting_callers_appear_in_table(node, elixir):
+    release = trio.Event()
+
+    @remote(max_concurrent=1)
+    async def hold() -> None:
+        await release.wait()
+
+    def queues():
+        return runtime_of(node).function_statistics.report().queues
+
+    async with serving(node, hold), trio.open_nursery() as nursery:
+        code = """
+            tasks = for _ <- 1..4, do: Task.async(fn -> Python.run!(:hold, []) end)
+            Task.await_many(tasks, :infinity)
+        """
+        nursery.start_soon(elixir.check, code)
+        await until(lambda: [queue.waited > 0.3 for queue in queues()] == [True] * 3)
+        [row] = (await runtime_of(node).function_survey.table())["functions"]
+        release.set()
+    assert (row["used_slots"], row["waiting"]) == (1, 3)

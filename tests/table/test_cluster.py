@@ -145,6 +145,36 @@ async def test_queue_of_caller_is_counted_once(autojump_clock, network, asks_cal
         nursery.cancel_scope.cancel()
 
 
+async def test_stream_is_given_up_only_if_left_early(autojump_clock):
+    async with open_cluster(tokens) as (caller, _worker):
+        for _ in range(20):
+            await read(caller, tokens, "a b", pause=0.1)
+        async with caller.stream(tokens, "a b", pause=1) as items:
+            await anext(items)
+        row = await row_of(caller, "tokens")
+        assert (row["given_up"], row["errors"], row["median_s"]) == (1, 0, 0.2)
+
+
+async def test_new_worker_does_not_count_what_was_given_up_before(autojump_clock, network):
+    async with (
+        network.open_node(CALLER) as caller,
+        network.open_node(ONE) as worker,
+        network.open_node("viewer@h") as viewer,
+        trio.open_nursery() as nursery,
+    ):
+        await call(caller, embed.options(timeout=1), 1)
+        await nursery.start(worker.serve, embed)
+        for node in (caller, viewer):
+            await node.connect(ONE)
+        for _ in range(3):
+            nursery.start_soon(call, caller, embed, 30)
+        await trio.sleep(2)
+
+        row = await row_of(viewer)
+        assert (row["waiting"], row["given_up"]) == (1, 0)
+        nursery.cancel_scope.cancel()
+
+
 async def test_calls_without_worker_are_listed(autojump_clock):
     async with open_cluster(tokens) as (caller, worker), trio.open_nursery() as nursery:
         nursery.start_soon(call, caller, embed.options(timeout=9), 1)

@@ -32,6 +32,7 @@ def test_report_survives_encoding():
 @pytest.mark.parametrize(
     "change",
     [
+        {"digest": "\ud800"},
         {"declared": None},
         {"declared": [[1, "", 1]]},
         {"declared": [EMBED] * (MAX_FUNCTIONS + 1)},
