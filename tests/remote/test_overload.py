@@ -3,6 +3,7 @@
 import math
 import random
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import pytest
@@ -11,7 +12,7 @@ import trio
 from barnacle_trio import JobTimeoutError, Overloaded, ProcessDown, current_node, remote
 from barnacle_trio._jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALLS
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote.shop import CALLER, ONE, TWO, open_cluster
+from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
 from tests.remote.test_versions import open_versions
 
 RUN_TIME = 0.1
@@ -167,6 +168,23 @@ async def test_lost_call_is_never_shed(autojump_clock, work, retries, error):
         nursery.start_soon(disconnect)
         with pytest.raises(error) as caught:
             await caller.run(work.options(start_timeout=0.5, timeout=9, retries=retries), 0, 1)
+    assert not isinstance(caught.value, Overloaded)
+
+
+async def test_lost_stream_is_never_shed(autojump_clock):
+    @remote
+    async def late_item() -> AsyncIterator[int]:
+        await trio.sleep(1)
+        yield 1
+
+    async def disconnect():
+        await trio.sleep(0.1)
+        await worker.disconnect(CALLER)
+
+    async with open_cluster(late_item) as (caller, worker), trio.open_nursery() as nursery:
+        nursery.start_soon(disconnect)
+        with pytest.raises(JobTimeoutError) as caught:
+            await read(caller, late_item.options(start_timeout=0.5, timeout=9, retries=1))
     assert not isinstance(caught.value, Overloaded)
 
 
