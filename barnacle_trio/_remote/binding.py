@@ -86,9 +86,16 @@ def _bind_positional(
 
     # The parameter may have been renamed. One that the caller knows has a different meaning.
     target = worker.at_position(index)
-    if target is None or (target.kind is not VAR_POSITIONAL and target.name in caller.named):
+    if target is None or _is_known(caller, target):
         raise TypeError(f"no parameter for the argument {shorten(source.name)}")
     return source, target
+
+
+def _is_known(caller: Declaration, parameter: Parameter) -> bool:
+    """Return whether the caller's version has a worker's parameter too."""
+    if parameter.kind is not VAR_POSITIONAL:
+        return parameter.name in caller.named
+    return caller.var_positional is not None and caller.var_positional.name == parameter.name
 
 
 def fit_test(caller: Declaration, worker: Declaration) -> Callable[[Any], Fit] | None:

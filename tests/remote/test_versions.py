@@ -89,6 +89,12 @@ async def test_arguments_are_bound_by_name(autojump_clock, ours, theirs, args, k
         assert await caller.run(version(ours), *args, **kwargs) == repr(sorted(expected.items()))
 
 
+async def test_removed_parameter_does_not_join_the_extra_arguments(autojump_clock):
+    async with open_versions(version("(a, *rest)")) as (caller, _, _):
+        with pytest.raises(RemoteError, match="no parameter for the argument"):
+            await caller.run(version("(a, b, *rest)"), 1, 2, 3)
+
+
 async def test_streams_and_run_many_are_bound_by_name(autojump_clock):
     def generator(signature):
         return version(f"{signature} -> AsyncIterator[int]", body="yield c")
