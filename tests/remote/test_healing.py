@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from barnacle_trio import Atom, NotServedError, remote
+from barnacle_trio import Atom, NotServedError, Overloaded, remote
 from barnacle_trio._jobs import bulk
 from barnacle_trio._jobs.dispatcher import NO_WORKER_WARNING_DELAY
 from tests.remote.shop import CALLER, ONE, nap, open_cluster, read
@@ -171,3 +171,41 @@ async def test_iterable_that_blocks_a_little_for_each_row_is_logged(monkeypatch,
     async with open_cluster(nap) as (caller, _), caller.run_many(nap, rows()) as done:
         assert len([job async for job in done]) == 8
     assert caplog.text.count("the iterable of run_many (") == 1
+
+
+async def test_first_call_after_a_reconnection_survives_a_drain(autojump_clock):
+    """A worker that leaves before it has seen the new session cannot return the call."""
+
+    async def leave():
+        await worker.drain()
+        await trio.sleep(0.1)
+        network.heal(CALLER, worker.name)
+
+    async with open_versions(nap) as (caller, (worker,), network), trio.open_nursery() as nursery:
+        await caller.run(nap, 0)
+        await worker.disconnect(CALLER)
+        await trio.sleep(0.1)
+        await caller.connect(worker.name)
+        await trio.sleep(0.1)
+
+        network.cut(CALLER, worker.name)
+        nursery.start_soon(leave)
+        with pytest.raises(Overloaded):
+            await caller.run(nap.options(start_timeout=5), 0)
+
+
+async def test_retry_in_run_many_gets_no_new_timeout(autojump_clock):
+    async def disconnect():
+        await trio.sleep(1.5)
+        await worker.disconnect(CALLER)
+
+    function = nap.options(node=ONE, timeout=5, retries=1)
+    async with open_cluster(nap) as (caller, worker), trio.open_nursery() as nursery:
+        nursery.start_soon(disconnect)
+        start = trio.current_time()
+        async with caller.run_many(function, [4]) as done:
+            job = await anext(done)
+        assert trio.current_time() - start == pytest.approx(5)
+
+    with pytest.raises(TimeoutError):
+        _ = job.result
