@@ -8,11 +8,19 @@ from functools import partial
 import trio
 
 from tests.lab import scenarios
+from tests.lab.calls import calls
+from tests.lab.overload import frozen_worker, overload
 from tests.lab.owners import schedules
 from tests.lab.pairs import pairs
 from tests.support.programs import require_hosts
 
-WITHOUT_ROOT = {"pairs": pairs, "schedules": schedules}
+WITHOUT_ROOT = {
+    "calls": calls,
+    "overload": overload,
+    "frozen_worker": frozen_worker,
+    "pairs": pairs,
+    "schedules": schedules,
+}
 SCENARIOS = {**scenarios.SCENARIOS, **WITHOUT_ROOT}
 
 

@@ -1,0 +1,132 @@
+"""The invariants that concern the whole cluster: no idle slots, no leaks, and no lost slots."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import trio
+
+from barnacle_trio._jobs.backpressure import MIN_WAITING_CALLS
+from barnacle_trio._jobs.worker import JobWorker
+from barnacle_trio._node.node import runtime_of
+from tests.lab.calls.ledger import Call
+from tests.lab.calls.machine import Machine
+from tests.lab.calls.plan import TICK, Work
+
+if TYPE_CHECKING:
+    from tests.lab.calls.world import World
+
+# No instance of these classes outlives its call.
+PER_CALL_CLASSES = ("PendingJob", "JobRequest", "Grant", "Stream", "StreamReader", "StreamAttempt")
+
+
+async def watch_idle_workers(world: World) -> None:
+    """Check that no call waits while a healthy worker has a free slot for it."""
+    plan, ledger = world.plan, world.ledger
+    max_idle = plan.max_idle + (ledger.slack if plan.profile != "streams" else 0)
+    idle_since: dict[tuple[Call, Machine, int], float] = {}
+
+    while not plan.uses_locks:
+        await trio.sleep(max(TICK, plan.max_idle / 8))
+        # A slot that was used between two samples has not been idle.
+        idle = [
+            (call, machine, machine.slots_taken[call.work.function])
+            for call in ledger.open_calls.values()
+            for machine in world.machines.values()
+            if _could_start(world, call, machine)
+        ]
+        idle_since = {key: idle_since.get(key, ledger.now) for key in idle}
+        for (call, machine, _taken), since in idle_since.items():
+            if ledger.now - since > max_idle:
+                ledger.violate("idle_worker", f"{call} waits, but {machine} has a free slot")
+                return
+
+
+def _could_start(world: World, call: Call, machine: Machine) -> bool:
+    ledger, name = world.ledger, call.work.function
+    if call.action not in ("run", "stream") or call.runs:
+        return False
+    if machine.used_slots[name] >= world.plan.limits[name] or not machine.is_available_for(call):
+        return False
+
+    is_standby = (
+        world.plan.change == "rename and move" and machine.version.is_new != call.work.is_new
+    )
+    nested = sum(
+        other.is_nested and other.caller is machine for other in ledger.open_calls.values()
+    )
+    is_paused = nested > MIN_WAITING_CALLS and not call.is_nested
+    return not (is_standby or is_paused or ledger.faults_since(ledger.now) - {"drain"})
+
+
+def check_leaks(world: World) -> None:
+    """Check that nothing is left of the calls, all of which have ended."""
+    ledger = world.ledger
+    for call in ledger.calls:
+        if call.running:
+            ledger.violate("still_running", str(call))
+
+    for machine in world.machines.values():
+        processes = runtime_of(machine.node).processes
+        busy = {
+            key: n for key, n in processes.jobs.items() if n and key[1] not in ("done", "failed")
+        }
+        if busy or len(processes.work):
+            ledger.violate("leaked_count", f"{machine}: {busy}, {len(processes.work)} active calls")
+
+    gc.collect()
+    objects = [item for item in gc.get_objects() if type(item).__module__.startswith("barnacle")]
+    if (
+        not ledger.faults or world.plan.profile == "network"
+    ):  # The ledger keeps replaced nodes alive.
+        alive = Counter(type(item).__name__ for item in objects)
+        for name in PER_CALL_CLASSES:
+            if alive[name]:
+                ledger.violate(f"leaked_{name}", f"{alive[name]} objects")
+
+    for worker in objects:
+        if isinstance(worker, JobWorker) and not worker._is_stopped:
+            _check_worker_is_empty(world, worker)
+
+
+def _check_worker_is_empty(world: World, worker: JobWorker) -> None:
+    scheduler, sessions = worker._scheduler, list(worker._sessions)
+    # A node has a submitter for each of three levels, two versions, and two routes to the worker.
+    max_sessions = 12 * len(world.plan.nodes)
+    state = {
+        "used slots": scheduler._used_slots,
+        "withheld slots": scheduler._withheld_slots,
+        "suspended turns": scheduler.suspended_turns,
+        "queued bytes": scheduler._queued_bytes,
+        "queued items": len(scheduler._queue),
+        "requests": sum(len(session.requests) for session in sessions),
+        "overdue grants": sum(session.reservation.overdue for session in sessions),
+        "excess sessions": max(0, len(sessions) - max_sessions),
+    }
+    if any(state.values()):
+        world.ledger.violate("leaked_slot", str(state))
+
+
+async def check_all_slots_work(world: World) -> None:
+    """Fill all slots of all workers, from the outside."""
+    plan = world.plan
+    caller = world.machines[plan.callers[0]]
+    workers = [world.machines[name] for name in plan.workers]
+    pairs = list(itertools.product(workers, ["g"] if plan.threads else plan.limits))
+
+    async with trio.open_nursery() as nursery:
+        for worker, name in pairs:
+            work = Work(name, worker.version.is_new, seconds=100, node=worker.name)
+            for _ in range(plan.limits[name]):
+                nursery.start_soon(caller.submit, "stream" if name == "items" else "run", work)
+
+        await trio.sleep(1 + 16 * plan.latency)
+        for worker, name in pairs:
+            if worker.used_slots[name] != plan.limits[name]:
+                world.ledger.violate(
+                    "lost_slot", f"{worker} runs {worker.used_slots[name]} x {name}"
+                )
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,95 @@
+"""Plans that each put one promise about healing to the test, and the checks of their results."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+from tests.lab.calls.ledger import Ledger
+from tests.lab.calls.plan import FUNCTIONS, TICK, Plan, Step, Work, names
+
+RUN_TIME = 32 * TICK
+# Under overload, successes are counted between these times after the first call.
+STEADY_STATE = (16 * RUN_TIME, 40 * RUN_TIME)
+MIN_GOODPUT = 0.85  # Of the capacity.
+MAX_FROZEN_TIMEOUTS = 2
+
+
+def _cluster(rng, seed, profile, *, callers, workers, slots) -> Plan:
+    limits = dict.fromkeys(FUNCTIONS, slots)
+    latency = rng.choice([0, TICK])
+    return Plan(seed, profile, names("c", callers), names("w", workers), limits, latency)
+
+
+def plan_overload(rng: random.Random, seed: int) -> Plan:
+    """Calls with a timeout arrive at 1.5 or 10 times the rate that the workers can handle."""
+    workers, slots = rng.choice([(1, 1), (1, 2), (2, 1)])
+    plan = _cluster(rng, seed, "overload", callers=rng.randint(1, 3), workers=workers, slots=slots)
+    work = Work("f", seconds=RUN_TIME, timeout=rng.choice([4, 6, 10]) * RUN_TIME)
+    interval = RUN_TIME / (workers * slots * rng.choice([1.5, 10]))
+    steps = (
+        Step((number + rng.random()) * interval, "run", rng.choice(plan.callers), work=work)
+        for number in range(int(STEADY_STATE[1] / interval))
+    )
+    return replace(plan, steps=tuple(steps))
+
+
+def plan_web(rng: random.Random, seed: int) -> Plan:
+    """Many callers with one call each, like web workers, overload one slot."""
+    plan = _cluster(rng, seed, "web", callers=rng.randint(6, 16), workers=1, slots=1)
+    work = Work("f", seconds=RUN_TIME, timeout=4 * RUN_TIME, count=20)
+    steps = (Step(rng.random() * work.timeout, "series", name, work=work) for name in plan.callers)
+    return replace(plan, steps=tuple(steps))
+
+
+def plan_frozen(rng: random.Random, seed: int) -> Plan:
+    """One caller makes one call at a time, and one of the workers freezes."""
+    workers, slots = rng.randint(2, 3), rng.choice([1, 8])
+    plan = _cluster(rng, seed, "frozen", callers=1, workers=workers, slots=slots)
+    work = Work("f", seconds=rng.choice([1, 4]) * TICK, timeout=RUN_TIME, count=99)
+    # A node's very first call waits up to `DISCOVERY_TIMEOUT` for all peers to list their workers.
+    after_first_call = rng.randrange(8, 72) * TICK
+    freeze = Step(after_first_call, "freeze", plan.workers[0], seconds=rng.choice([5, 30]))
+    return replace(plan, steps=(Step(0, "series", plan.callers[0], work=work), freeze))
+
+
+def plan_backlog(rng: random.Random, seed: int) -> Plan:
+    """A worker has little time to drain, and its calls wait for a slower function."""
+    plan = _cluster(rng, seed, "backlog", callers=1, workers=2, slots=rng.randint(1, 2))
+    work = Work("f", nested=(("run", Work("g", seconds=RUN_TIME)),))
+    calls = [Step(0, "run", plan.callers[0], work=work)] * 150
+    drain = Step(rng.randrange(256) * TICK, "drain", plan.workers[0], seconds=1)
+    return replace(plan, drain_grace=24 * RUN_TIME, steps=(*calls, drain))
+
+
+def plan_streams(rng: random.Random, seed: int) -> Plan:
+    """Long and short streams compete for few slots. None may wait beside a free one."""
+    workers, slots = rng.randint(2, 3), rng.randint(1, 2)
+    plan = _cluster(rng, seed, "streams", callers=1, workers=workers, slots=slots)
+    works = (Work("items", seconds=RUN_TIME, count=rng.choice([1, 2, 12])) for _ in range(16))
+    steps = (Step(rng.randrange(256) * TICK, "stream", plan.callers[0], work=w) for w in works)
+    return replace(plan, max_idle=4 * plan.latency + TICK, steps=tuple(steps))
+
+
+PLANNERS = {
+    "overload": plan_overload,
+    "web": plan_web,
+    "frozen": plan_frozen,
+    "backlog": plan_backlog,
+    "streams": plan_streams,
+}
+
+
+def check_goal(plan: Plan, ledger: Ledger) -> None:
+    """Check the goals that concern a whole run. The other two are invariants of every plan."""
+    if plan.profile in ("overload", "web") and ledger.calls:
+        start, end = (ledger.calls[0].submitted_at + offset for offset in STEADY_STATE)
+        successes = sum(c.outcome == "ok" and start < c.ended_at <= end for c in ledger.calls)
+        capacity = len(plan.workers) * plan.limits["f"] * (end - start) / RUN_TIME
+        if successes < MIN_GOODPUT * capacity:
+            ledger.violate("goodput", f"{successes} calls succeeded, of {capacity:g} possible ones")
+
+    if plan.profile == "frozen":
+        timeouts = sum(call.outcome == "JobTimeoutError" for call in ledger.calls)
+        if timeouts > MAX_FROZEN_TIMEOUTS:
+            ledger.violate("frozen_worker", f"{timeouts} of {len(ledger.calls)} calls timed out")

@@ -1,0 +1,36 @@
+"""Fixed seeds of ``python -m tests.lab calls``."""
+
+import pytest
+
+from tests.lab.calls import run_seeds
+from tests.lab.calls.goals import PLANNERS
+from tests.support.scale import scaled
+
+# Every seed that has ever failed. A change to the planner gives these seeds other plans, so each
+# fault of the product also has a direct test.
+FAILED_SEEDS = (19, 10151, 10285, 10586, 10813, 10987)
+
+
+def violations(reports):
+    return [violation for report in reports for violation in report["violations"]]
+
+
+async def test_invariants_hold():
+    seeds = sorted({*range(scaled(10, 2000)), *FAILED_SEEDS})
+    reports = await run_seeds(seeds)
+    assert [report["seed"] for report in reports] == seeds
+    assert not violations(reports)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("profile", PLANNERS)
+async def test_goal_is_met(profile):
+    assert not violations(await run_seeds(range(scaled(2, 100)), profile=profile))
+
+
+@pytest.mark.slow
+async def test_seed_reproduces_its_run_whatever_ran_before():
+    forwards = await run_seeds([1, 2, 3], profile="chaos")
+    backwards = await run_seeds([3, 2, 1], profile="chaos")
+    assert forwards == backwards[::-1]
+    assert len({report["digest"] for report in forwards}) == 3
