@@ -68,22 +68,36 @@ end
 
 defmodule Python.CallError do
   @moduledoc """
-  A call ended with neither a result nor a Python exception. The function may have run.
+  A call ended with neither a result nor a Python exception.
 
   `:reason` is one of:
 
+    * `:overloaded` - no worker took the call within its `:start_timeout`
     * `:timeout` - the call took longer than its `:timeout`, and was cancelled
     * `{:lost, reason}` - the worker was lost, and the call had no `:retries` left
     * `:system_limit` - the arguments or the result are too large, or the worker has too many open
       streams
+
+  After `:overloaded`, the function has not run, and will not. After any other reason, it may have.
+
+  If the call timed out or was overloaded while no node served the function, `:hint` says so, and
+  lists the names that were served. Otherwise it is `nil`.
   """
 
-  defexception [:function, :reason]
+  defexception [:function, :reason, :hint]
 
-  @type t :: %__MODULE__{function: atom(), reason: term()}
+  @type t :: %__MODULE__{function: atom(), reason: term(), hint: String.t() | nil}
 
   @impl true
+  def message(%{hint: hint} = error) when is_binary(hint) do
+    "#{message(%{error | hint: nil})}: #{hint}"
+  end
+
   def message(%{function: function, reason: :timeout}), do: "#{function}() timed out"
+
+  def message(%{function: function, reason: :overloaded}) do
+    "no worker has started #{function}() in time"
+  end
 
   def message(%{function: function, reason: {:lost, reason}}) do
     "#{function}() lost its worker, and may have run: #{inspect(reason)}"
@@ -111,14 +125,20 @@ defmodule Python do
   `run_job/2` and `stream/2` call the functions of `node.serve_jobs` and `node.serve_stream`, which
   take and return plain terms.
 
-  All of them choose among the connected nodes, and wait while none serves the name. They need
-  `:pg`: add `%{id: :pg, start: {:pg, :start_link, []}}` to the children of the application's
-  supervisor.
+  All of them choose among the connected nodes. They wait while none serves the name, and log a
+  warning after 3 seconds.
+
+  They find workers through `:pg`, and start it if it is not running. If the application supervises
+  `:pg` itself, it must start it before the first call.
   """
 
   alias Python.CallError
 
-  @type option :: {:node, node()} | {:timeout, timeout()} | {:retries, non_neg_integer()}
+  @type option ::
+          {:node, node()}
+          | {:timeout, timeout()}
+          | {:start_timeout, timeout()}
+          | {:retries, non_neg_integer()}
 
   # The protocols are described in barnacle-trio's docs/internals/protocol.md.
   @envelope :"$barnacle_jobs"
@@ -128,6 +148,10 @@ defmodule Python do
   @max_attempts 10
   @max_delay_ms 500
   @min_delay_ms 10
+  @pg_grace_ms 100
+  @reconnect_ms 1000
+  @warn_after_ms 3000
+  @max_listed_names 20
   @max_timeout_ms 2 ** 32 - 1
   @max_streams 1000
   @no_limit 2 ** 40
@@ -149,17 +173,20 @@ defmodule Python do
   The options are a separate list, so a function can have a keyword that is also named `timeout`:
   `Python.run(:fetch, [url], [], timeout: 5_000)` limits the call, and passes no keywords.
 
-    * `:node` - the only node that may run the call. By default, any node may.
+    * `:node` - the only node that may run the call. The call connects to it if necessary. By
+      default, any connected node may run the call.
     * `:timeout` - milliseconds for the whole call, including waiting and retries. After that, the
       call is cancelled. The default is `:infinity`.
+    * `:start_timeout` - milliseconds after which a call that no worker has taken fails with the
+      reason `:overloaded`. The function has then not run, and will not. A call that a worker holds,
+      or that was lost once, goes on until its `:timeout`. The default is `:infinity`.
     * `:retries` - how often the call runs again after its worker is lost. The default is 0, so the
       function runs at most once. A function that raises does not run again.
   """
   @spec run(atom(), [term()], keyword() | map(), [option()]) ::
           {:ok, term()} | {:error, Python.Error.t() | CallError.t()}
   def run(function, args \\ [], keywords \\ [], options \\ []) do
-    call = new_call(function, args, keywords, options)
-    submit(call, deadline(call.timeout))
+    new_call(:job, function, args, keywords, options) |> begin() |> submit()
   end
 
   @doc """
@@ -185,12 +212,14 @@ defmodule Python do
   """
   @spec run_stream(atom(), [term()], keyword() | map(), [option()]) :: Enumerable.t()
   def run_stream(function, args \\ [], keywords \\ [], options \\ []) do
-    call = new_call(function, args, keywords, options)
+    call = new_call(:stream, function, args, keywords, options)
 
     Stream.resource(
       fn ->
-        deadline = deadline(call.timeout)
-        {start_helper(fn -> open_stream(call, deadline) end, deadline), []}
+        call = begin(call)
+        helper = start_helper(fn -> open_stream(call) end, call.deadline)
+        connect(call.node, helper.pid)
+        {helper, []}
       end,
       &next_item(&1, call),
       fn {helper, _items} -> stop_helper(helper) end
@@ -212,17 +241,14 @@ defmodule Python do
     end
   end
 
-  defp new_call(function, args, keywords, options)
+  defp new_call(kind, function, args, keywords, options)
        when is_atom(function) and is_list(args) and (is_list(keywords) or is_map(keywords)) do
-    options = Keyword.validate!(options, node: nil, timeout: :infinity, retries: 0)
+    defaults = [node: nil, timeout: :infinity, start_timeout: :infinity, retries: 0]
+    options = Keyword.validate!(options, defaults)
     Enum.each(options, &validate_option!/1)
 
-    # Without its scope, `:pg` reports empty groups, and the call would wait for ever.
-    if Process.whereis(:pg) == nil do
-      raise ":pg is not running: add %{id: :pg, start: {:pg, :start_link, []}} to a supervisor"
-    end
-
     Enum.into(options, %{
+      kind: kind,
       function: function,
       name: :"remote:#{function}",
       argument: %{args: args, kwargs: keywords}
@@ -230,22 +256,34 @@ defmodule Python do
   end
 
   defp validate_option!({:node, node}) when is_atom(node), do: :ok
-  defp validate_option!({:timeout, :infinity}), do: :ok
-  defp validate_option!({:timeout, ms}) when ms in 0..@max_timeout_ms, do: :ok
+
+  defp validate_option!({key, ms})
+       when key in [:timeout, :start_timeout] and (ms == :infinity or ms in 0..@max_timeout_ms),
+       do: :ok
+
   defp validate_option!({:retries, count}) when is_integer(count) and count >= 0, do: :ok
 
   defp validate_option!({key, value}) do
     expected =
       case key do
         :node -> "an atom"
-        :timeout -> ":infinity or an integer from 0 to #{@max_timeout_ms}"
         :retries -> "a non-negative integer"
+        _timeout -> ":infinity or an integer from 0 to #{@max_timeout_ms}"
       end
 
     raise ArgumentError, "expected #{inspect(key)} to be #{expected}, got: #{inspect(value)}"
   end
 
-  defp new_job(argument, workers, deadline) do
+  defp begin(call) do
+    ensure_pg()
+
+    Map.merge(call, %{
+      deadline: deadline(call.timeout),
+      start_deadline: deadline(call.start_timeout)
+    })
+  end
+
+  defp new_job(call, argument, workers) do
     %{
       argument: argument,
       workers: workers,
@@ -253,20 +291,27 @@ defmodule Python do
       alone: false,
       # Without a grant, a worker that is already gone could use up the only attempt.
       needs_grant: true,
-      deadline: deadline
+      deadline: call.deadline,
+      start_deadline: call.start_deadline,
+      search: new_search(call.kind, call.name, call.node)
     }
   end
 
-  defp submit(call, deadline) do
+  defp submit(call) do
     workers = fn -> {members(call, {:barnacle_jobs, @version, call.name}), []} end
-    job = new_job(call.argument, workers, deadline)
+    job = new_job(call, call.argument, workers)
 
-    case in_helper(fn -> offer(job) end, deadline) do
+    attempt = fn ->
+      connect(call.node, self())
+      offer(job)
+    end
+
+    case in_helper(attempt, call.deadline) do
       {:ok, result} -> {:ok, result}
       {:error, reason, metadata, worker} -> {:error, error(call, reason, metadata, worker)}
-      {:lost, _reason, _worker} when call.retries > 0 -> submit(use_retry(call), deadline)
+      {:lost, _reason, _worker} when call.retries > 0 -> submit(use_retry(call))
       {:lost, reason, _worker} -> {:error, call_error(call, {:lost, reason})}
-      :timeout -> {:error, call_error(call, :timeout)}
+      reason when reason in [:timeout, :overloaded] -> {:error, call_error(call, reason)}
     end
   end
 
@@ -279,20 +324,22 @@ defmodule Python do
         do: pid
   end
 
-  defp use_retry(call), do: %{call | retries: call.retries - 1}
+  # A lost attempt may have run, so the next one must not end as `:overloaded`.
+  defp use_retry(call), do: %{call | retries: call.retries - 1, start_deadline: :infinity}
 
   # A stream is a job that names its reader. The job needs a process of its own, which answers the
   # grants of other workers while this one reads.
-  defp open_stream(call, deadline) do
+  defp open_stream(call) do
     {reader, ref} = {self(), make_ref()}
     argument = Map.put(call.argument, :reader, {reader, ref, @window, @no_limit, @no_limit})
-    job = new_job(argument, fn -> stream_workers(call) end, deadline)
+    job = new_job(call, argument, fn -> stream_workers(call) end)
     spawn_link(fn -> send(reader, {:job, ref, offer(job)}) end)
 
     {server, reply} =
       receive do
         {^ref, {:started, server}} -> {server, await_first_reply(server, ref)}
         {:job, ^ref, :busy} -> open_legacy_stream(call, ref)
+        {:job, ^ref, :overloaded} -> {nil, :overloaded}
         {:job, ^ref, {:ok, {:error, :noproc}}} -> {nil, {:refused, :noproc}}
         {:job, ^ref, {:ok, {:error, reason}}} -> {nil, {:failed, reason, %{}}}
         {:job, ^ref, {:error, reason, metadata, worker}} -> {worker, {:failed, reason, metadata}}
@@ -300,8 +347,9 @@ defmodule Python do
       end
 
     case reply do
-      {:refused, _reason} -> open_stream(call, deadline)
-      {:lost, _reason} when call.retries > 0 -> open_stream(use_retry(call), deadline)
+      :overloaded -> {:error, call_error(call, :overloaded)}
+      {:refused, _reason} -> open_stream(call)
+      {:lost, _reason} when call.retries > 0 -> open_stream(use_retry(call))
       reply -> read_stream(reply, call, server, ref)
     end
   end
@@ -397,6 +445,11 @@ defmodule Python do
   defp error(call, reason, _metadata, _worker), do: call_error(call, reason)
 
   defp call_error(call, {:lost, :system_limit}), do: call_error(call, :system_limit)
+
+  defp call_error(call, reason) when reason in [:timeout, :overloaded] do
+    %CallError{function: call.function, reason: reason, hint: explain_unserved(call)}
+  end
+
   defp call_error(call, reason), do: %CallError{function: call.function, reason: reason}
 
   defp raise_error(%Python.Error{} = error) do
@@ -416,13 +469,17 @@ defmodule Python do
   """
   @spec run_job(term(), term()) :: {:ok, term()} | {:error, term()}
   def run_job(name, argument) do
+    ensure_pg()
+
     job = %{
       argument: argument,
       workers: fn -> workers(name) end,
       delay: @min_delay_ms,
       alone: false,
       needs_grant: false,
-      deadline: :infinity
+      deadline: :infinity,
+      start_deadline: :infinity,
+      search: new_search(:job, name, nil)
     }
 
     attempt_job(job, 1)
@@ -513,17 +570,22 @@ defmodule Python do
   end
 
   defp find(name) when is_atom(name) do
-    case loads(:pg.get_members({:stream, name})) do
+    ensure_pg()
+    await_server(new_search(:stream, name, nil))
+  end
+
+  defp find(server), do: server
+
+  defp await_server(search) do
+    case loads(:pg.get_members({:stream, search.name})) do
       [] ->
         Process.sleep(50)
-        find(name)
+        await_server(warn_if_unserved(search))
 
       [{server, _load} | _] ->
         server
     end
   end
-
-  defp find(server), do: server
 
   # Returns the available servers with their numbers of open streams, the least busy one first.
   defp loads(servers) do
@@ -541,6 +603,92 @@ defmodule Python do
   else
     count when is_integer(count) and count > @max_streams -> :unavailable
     count -> count
+  end
+
+  ## Finding workers
+
+  # Without its scope, `:pg` reports empty groups. The delay is for a supervisor that is just
+  # starting or restarting the scope, and would fail if the name were taken.
+  defp ensure_pg do
+    with nil <- Process.whereis(:pg) do
+      Process.sleep(@pg_grace_ms)
+      :pg.start(:pg)
+    end
+  end
+
+  # Connecting can block for seconds, which must not delay the call's timeouts.
+  defp connect(nil, _helper), do: :ok
+  defp connect(node, helper), do: spawn(fn -> stay_connected(node, Process.monitor(helper)) end)
+
+  defp stay_connected(node, monitor) do
+    if not connected?(node), do: Node.connect(node)
+
+    receive do
+      {:DOWN, ^monitor, _, _, _} -> :ok
+    after
+      @reconnect_ms -> stay_connected(node, monitor)
+    end
+  end
+
+  defp connected?(node), do: node in Node.list([:this, :connected])
+
+  defp new_search(kind, name, node) do
+    %{kind: kind, name: name, node: node, warn_at: deadline(@warn_after_ms)}
+  end
+
+  defp warn_if_unserved(search) do
+    cond do
+      not expired?(search.warn_at) ->
+        search
+
+      cause = explain_unserved(search) ->
+        :logger.warning("a call of #{describe({search.kind, search.name})} is waiting: #{cause}")
+        %{search | warn_at: :infinity}
+
+      true ->
+        %{search | warn_at: deadline(@warn_after_ms)}
+    end
+  end
+
+  # Says why a call or a search has no worker. Returns `nil` if it has one.
+  defp explain_unserved(%{kind: kind, name: name, node: node} = call) do
+    groups = if kind == :job, do: [name, {:barnacle_jobs, @version, name}], else: [{kind, name}]
+
+    cond do
+      Enum.any?(groups, &(members(call, &1) != [])) -> nil
+      node == nil -> "no connected node serves it (served: #{list_served(call)})"
+      connected?(node) -> "#{node} does not serve it (served: #{list_served(call)})"
+      true -> "#{node} is not connected"
+    end
+  end
+
+  defp list_served(call) do
+    served =
+      for group <- :pg.which_groups(), entry <- served_by(group), members(call, group) != [] do
+        describe(entry)
+      end
+
+    case served |> Enum.sort() |> Enum.split(@max_listed_names) do
+      {[], []} -> "none"
+      {listed, []} -> Enum.join(listed, ", ")
+      {listed, _more} -> Enum.join(listed ++ ["..."], ", ")
+    end
+  end
+
+  defp served_by({:stream, name}) when is_atom(name), do: [{:stream, name}]
+
+  defp served_by({:barnacle_jobs, @version, name}) when is_atom(name) do
+    if String.starts_with?("#{name}", "remote-stream:"), do: [], else: [{:job, name}]
+  end
+
+  defp served_by(_group), do: []
+
+  defp describe({kind, name}) do
+    case {kind, is_atom(name) and Atom.to_string(name)} do
+      {:job, "remote:" <> function} -> "function #{inspect(function)}"
+      {:stream, "remote:" <> function} -> "generator #{inspect(function)}"
+      _plain -> "#{kind} #{inspect(name)}"
+    end
   end
 
   ## The job protocol
@@ -588,10 +736,12 @@ defmodule Python do
       {:DOWN, _, _, worker, _} ->
         await_grant(job, sessions -- [worker])
     after
-      job.delay ->
-        case job.workers.() do
-          {queued, []} -> await_grant(back_off(job), reserve(job, queued, sessions))
-          {_queued, _plain} -> :busy
+      min(job.delay, time_left(job.start_deadline)) ->
+        # No worker holds the job here, so it is safe to promise that it will not run.
+        case {expired?(job.start_deadline), job.workers.()} do
+          {true, _workers} -> :overloaded
+          {false, {queued, []}} -> await_grant(back_off(job), reserve(job, queued, sessions))
+          {false, {_queued, _plain}} -> :busy
         end
     end
   end
@@ -634,7 +784,9 @@ defmodule Python do
 
   defp command(worker, body), do: send(worker, {@envelope, @version, self(), body})
 
-  defp back_off(job), do: %{job | delay: min(2 * job.delay, @max_delay_ms)}
+  defp back_off(job) do
+    %{job | delay: min(2 * job.delay, @max_delay_ms), search: warn_if_unserved(job.search)}
+  end
 
   ## Helper processes
 

@@ -1,4 +1,4 @@
-"""Serves a function, a job and a stream for `src/example.gleam`, which says how to run both."""
+"""Serves a function, a job and a stream. `dev/barnacle_trio_dev.gleam` says how to call them."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,6 +3,7 @@
 import datetime as dt
 import enum
 import math
+import shutil
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -59,6 +60,10 @@ defmodule Shell do
     end
   end
 
+  # A handler for `:logger`, which forwards messages to the pid in its configuration.
+  def log(%{msg: {:string, text}}, %{config: pid}), do: send(pid, {:log, to_string(text)})
+  def log(_event, _config), do: :ok
+
   def rescued(function) do
     function.()
   rescue
@@ -111,8 +116,12 @@ async def elixir(environment, compiled, node):
         yield Elixir(node, name)
 
 
-def test_python_ex_is_formatted(environment):
-    subprocess.run(["mix", "format", "--check-formatted", PYTHON_EX], env=environment, check=True)
+def test_own_tests_of_the_package(environment, tmp_path):
+    package = shutil.copytree(
+        PYTHON_EX.parent, tmp_path / "package", ignore=shutil.ignore_patterns("_build")
+    )
+    command = ["mix", "do", "format", "--check-formatted", "+", "test", "--warnings-as-errors"]
+    subprocess.run(command, cwd=package, env=environment | {"MIX_ENV": "test"}, check=True)
 
 
 # -- values ---------------------------------------------------------------------------------------
@@ -320,18 +329,43 @@ async def test_bad_arguments(node, elixir):
 
 async def test_bad_options(elixir):
     await elixir.check("""
-        for option <- [percent: 5, timeout: 1.5, timeout: 2 ** 32, retries: -1, node: "a@b"] do
+        for option <- [percent: 5, timeout: 1.5, timeout: 2 ** 32, retries: -1, node: "a@b",
+                       start_timeout: -1] do
           assert_raise ArgumentError, fn -> Python.run(:discount, [], [], [option]) end
           assert_raise ArgumentError, fn -> Python.run_stream(:count, [], [], [option]) end
         end
     """)
 
 
-async def test_missing_pg_scope_is_an_error(elixir):
-    await elixir.check("""
-        Process.unregister(:pg)
-        assert_raise RuntimeError, ~r/:pg/, fn -> Python.run(:discount, [], [], timeout: 0) end
-    """)
+async def test_call_starts_pg_connects_and_explains_its_wait(node, elixir):
+    async with serving(node, discount):
+        await elixir.check(f"""{ORDER}
+            GenServer.stop(:pg)
+            assert {{:ok, _}} = Python.run(:discount, [order])
+
+            cause = ~s/no connected node serves it (served: function "discount")/
+            assert_raise Python.CallError, "discount() timed out: " <> cause, fn ->
+              Python.run_stream(:discount, [order], [], timeout: 10) |> Stream.run()
+            end
+
+            :logger.add_handler(:test, Shell, %{{config: self(), level: :warning}})
+            calls = [
+              {{~s/function "discont"/, fn -> Python.run(:discont, [order], timeout: 100) end}},
+              {{~s/generator "discount"/, fn -> Stream.run(Python.run_stream(:discount)) end}},
+              {{"job :square", fn -> Python.run_job(:square, 1) end}},
+              {{"stream :count", fn -> Stream.run(Python.stream(:count, 1)) end}}
+            ]
+            for {{_label, call}} <- calls, do: spawn(call)
+            for {{label, _call}} <- calls do
+              expected = "a call of #{{label}} is waiting: #{{cause}}"
+              assert_receive {{:log, ^expected}}, 30_000
+            end
+        """)
+
+        async with open_node(unique("other"), cookie=COOKIE) as other, serving(other, discount):
+            await elixir.check(f"""{ORDER}
+                assert {{:ok, _}} = Python.run(:discount, [order], [], node: :"{other.name}")
+            """)
 
 
 async def test_oversized_argument(elixir):
@@ -514,6 +548,38 @@ async def test_timeout_covers_waiting(node, elixir, nursery):
         end
     """)
     assert sleepers.started == 1
+
+
+async def test_start_timeout_sheds_calls_and_streams(node, elixir):
+    started, release = [], trio.Event()
+
+    @remote(max_concurrent=1)
+    async def hold(number: int) -> int:
+        started.append(number)
+        await release.wait()
+        return number
+
+    @remote(max_concurrent=1)
+    async def hold_items(number: int) -> AsyncIterator[int]:
+        yield await hold(number)
+
+    calls = """calls = [
+        &Python.run!(:hold, [&1], [], start_timeout: &2),
+        &Enum.sum(Python.run_stream(:hold_items, [&1], [], start_timeout: &2))
+    ]
+    """
+    async with serving(node, hold, hold_items):
+        await elixir.check(calls + "for call <- calls, do: spawn(fn -> call.(1, 100_000) end)")
+        await until(lambda: started == [1, 1])
+        await elixir.check(f"""{calls}
+            for call <- calls do
+              error = assert_raise Python.CallError, fn -> call.(2, 200) end
+              assert {{error.reason, error.hint}} == {{:overloaded, nil}}
+            end
+        """)
+        release.set()
+        await elixir.check(calls + "for call <- calls, do: assert(call.(3, 100_000) == 3)")
+    assert started == [1, 1, 3, 3]
 
 
 async def test_waiting_stream_goes_to_a_new_worker(node, elixir, nursery):

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.slow
 EXAMPLE = ROOT / "examples/gleam"
 FIXTURES = ROOT / "tests/project/gleam"
 PAGE = (ROOT / "docs/guides/gleam.md").read_text()
+SOURCES = ("src", "dev", "test")
 START_PG = ("-kernel", "start_pg", "true")
 LOST = '{error,{worker_lost,<<"noconnection">>}}'
 
@@ -49,18 +50,19 @@ def project(tmp_path_factory):
     if find_program("gleam") is None:
         skip_unless_ci(f"it needs gleam ({MICROMAMBA} gleam), with FOLDER/bin on PATH")
     require_program("erl")
-    folder = tmp_path_factory.mktemp("gleam") / "example"
+    folder = tmp_path_factory.mktemp("gleam") / "barnacle_trio"
     shutil.copytree(EXAMPLE, folder, ignore=shutil.ignore_patterns("build"))
     shutil.copy(FIXTURES / "checks.gleam", folder / "src")
     (folder / "src/app").mkdir()
-    (folder / "src/app/maths.gleam").write_text(page_blocks("gleam")[0])
+    (maths,) = [block for block in page_blocks("gleam") if block.startswith("// src/app/maths")]
+    (folder / "src/app/maths.gleam").write_text(maths)
 
     check_output("gleam", "build", "--warnings-as-errors", cwd=folder)
     return folder
 
 
 def open_gleam(project, name=None, *, cookie=COOKIE, flags=START_PG):
-    flags = ("-pa", project / "build/dev/erlang/example/ebin", *flags)
+    flags = ("-pa", project / "build/dev/erlang/barnacle_trio/ebin", *flags)
     return open_beam(Erlang("", require_program("erl")), name, cookie=cookie, flags=flags)
 
 
@@ -102,15 +104,20 @@ def binary(text):
 def test_sources_are_formatted_and_erlang_has_no_warnings(project, tmp_path):
     for number, block in enumerate(page_blocks("gleam")):
         (tmp_path / f"block_{number}.gleam").write_text(block)
-    check_output("gleam", "format", "--check", project / "src", tmp_path)
+    check_output("gleam", "format", "--check", *(project / name for name in SOURCES), tmp_path)
 
     # Gleam's --warnings-as-errors does not apply to Erlang files.
     check_output("erlc", "-Werror", "-o", tmp_path, EXAMPLE / "src/python_ffi.erl")
 
 
+def test_own_tests_of_the_package(project):
+    check_output("gleam", "test", cwd=project)
+
+
 async def test_example(project, mapper):
-    (flags,) = re.findall('ERL_FLAGS="(.*)"', (EXAMPLE / "src/example.gleam").read_text())
-    command = ("gleam", "run", "--no-print-progress")
+    source = (EXAMPLE / "dev/barnacle_trio_dev.gleam").read_text()
+    (flags,) = re.findall('ERL_FLAGS="(.*)"', source)
+    command = ("gleam", "dev")
     async with (
         run_python(EXAMPLE / "worker.py"),
         run_program(*command, cwd=project, ERL_FLAGS=f"{flags} -start_epmd false") as program,
@@ -272,6 +279,54 @@ async def test_timeout_covers_waiting_for_a_worker(node, gleam, serve):
     elsewhere = run("divide", 6, 2, on_node=binary("absent@127.0.0.1"), timeout=200)
     for code in (elsewhere, f"checks:last_of({call('unserved', timeout=200)}, 1)"):
         assert await gleam.eval(code) == "{error,timed_out}"
+
+
+async def test_start_timeout_sheds_calls_and_streams(gleam, serve):
+    started, release = [], trio.Event()
+
+    @remote(name="hold", max_concurrent=1)
+    async def hold(number: int) -> int:
+        started.append(number)
+        await release.wait()
+        return number
+
+    @remote(name="hold_items", max_concurrent=1)
+    async def hold_items(number: int) -> AsyncIterator[int]:
+        yield await hold(number)
+
+    def try_run(number, milliseconds):
+        return f"python:try_run({call('hold', number)}, {milliseconds})"
+
+    def try_fold(number, milliseconds):
+        step = "fun(_, Item) -> {continue, Item} end"
+        return f"python:try_fold({call('hold_items', number)}, {milliseconds}, 0, {step})"
+
+    await serve(hold, hold_items)
+    for code in (try_run, try_fold):
+        await gleam.eval(f"spawn(fun() -> {code(1, 100_000)} end)")
+    await until(lambda: started == [1, 1])
+
+    for code in (try_run, try_fold):
+        assert (await gleam.eval(code(2, 200))).startswith("{error,{overloaded,")
+
+    release.set()
+    for code in (try_run, try_fold):
+        assert await gleam.eval(code(3, 100_000)) == "{ok,3}"
+    assert started == [1, 1, 3, 3]
+
+
+async def test_unserved_name_is_logged(node, gleam):
+    async with trio.open_nursery() as nursery:
+        await nursery.start(node.serve, divide)
+        # The nodes are not connected yet.
+        assert await gleam.eval(run("divide", 6, 2, on_node=binary(node.name))) == "{ok,3}"
+
+        cause = 'no connected node serves it (served: function "divide")'
+        await gleam.eval(f"spawn(fun() -> {run('devide')} end)")
+        await gleam.eval(f"spawn(fun() -> checks:last_of({call('divide', timeout=10)}, 1) end)")
+        await gleam.line(f'a call of generator "divide" timed out: {cause}')
+        await gleam.line(f'a call of function "devide" is waiting: {cause}')
+        nursery.cancel_scope.cancel()
 
 
 async def test_timeout_interrupts_a_slow_reader(gleam, serve):

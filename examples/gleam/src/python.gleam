@@ -8,8 +8,9 @@
 //// |> python.run
 //// ```
 ////
-//// Copy this file and `python_ffi.erl` into `src/`. They find workers through
-//// Erlang's process groups: add `-kernel start_pg true` to `ERL_FLAGS`.
+//// Add this package as a path dependency, or copy this file and
+//// `python_ffi.erl` into `src/`. The module finds workers through Erlang's
+//// process groups: add `-kernel start_pg true` to `ERL_FLAGS`.
 ////
 //// As with any external function, nothing checks the types of results. Annotate
 //// them to match the Python function, or as `Dynamic` to decode them yourself.
@@ -24,12 +25,22 @@ pub type Failure(exception) {
   /// The worker was lost, and no retries remain. The function may have run.
   WorkerLost(reason: String)
   /// The timeout expired, and the call was cancelled. The function may have run.
+  /// If no node serves the name, the log lists the names that are served.
   TimedOut
   /// The arguments or the result are too large, or the worker has too many
   /// open streams.
   LimitExceeded
   /// This node has no process groups: start it with `-kernel start_pg true`.
   PgNotStarted
+}
+
+/// Why `try_run` or `try_fold` has no result.
+pub type TryError(exception) {
+  /// No worker took the call within its start timeout. The function has not
+  /// run, and will not, so it is safe to repeat the call.
+  Overloaded(reason: String)
+  /// The call failed as it would with `run` or `fold`.
+  Failed(Failure(exception))
 }
 
 /// A call that has not been made yet. Pass it to `run` or `fold`.
@@ -73,6 +84,17 @@ type Deadline
 
 /// A process that talks to the workers during one attempt, and its deadline.
 type Session
+
+/// One attempt at a call, as `python_ffi` takes it.
+type Attempt {
+  Attempt(
+    name: String,
+    argument: Term,
+    node: Target,
+    start_deadline: Deadline,
+    is_retry: Bool,
+  )
+}
 
 type OpenStream
 
@@ -123,6 +145,7 @@ pub fn retries(call: Call(Arguments), count: Int) -> Call(Arguments) {
 }
 
 /// Uses only the worker on the named node, instead of any connected node.
+/// The call connects to that node if necessary.
 pub fn on_node(call: Call(input), name: String) -> Call(input) {
   Call(..call, node: OnNode(name))
 }
@@ -136,65 +159,112 @@ pub fn timeout(call: Call(input), milliseconds: Int) -> Call(input) {
 /// Runs a function or a job on the first worker that has a free slot.
 ///
 /// This waits while all workers are busy, or no connected node serves the name.
-/// If the calling process exits, the call is cancelled.
+/// The latter is logged after 3 seconds. If the calling process exits, the call
+/// is cancelled.
 pub fn run(call: Call(input)) -> Result(value, Failure(exception)) {
-  run_until(call, deadline(call.timeout), is_retry: False)
+  first_attempt(call, Infinity)
+  |> run_until(deadline(call.timeout), call.retries)
+  |> to_failure
+}
+
+/// Like `run`, but returns `Overloaded` if no worker has taken the call after
+/// `start_timeout` milliseconds.
+///
+/// A call that a worker holds, or that was lost once, is never `Overloaded`. It
+/// goes on until its `timeout`.
+pub fn try_run(
+  call: Call(input),
+  start_timeout milliseconds: Int,
+) -> Result(value, TryError(exception)) {
+  first_attempt(call, Milliseconds(milliseconds))
+  |> run_until(deadline(call.timeout), call.retries)
 }
 
 fn run_until(
-  call: Call(input),
+  attempt: Attempt,
   deadline: Deadline,
-  is_retry is_retry: Bool,
-) -> Result(value, Failure(exception)) {
-  let argument = call.encode(call.input)
-  let outcome = {
-    use session <- with_session(deadline)
-    run_job(session, call.name, argument, call.node, is_retry)
-  }
-
-  case outcome {
-    Error(WorkerLost(_)) if call.retries > 0 ->
-      Call(..call, retries: call.retries - 1)
-      |> run_until(deadline, is_retry: True)
-    _ -> outcome
+  retries: Int,
+) -> Result(value, TryError(exception)) {
+  case with_session(deadline, run_job(_, attempt)) {
+    Error(Failed(WorkerLost(_))) if retries > 0 ->
+      run_until(next_attempt(attempt), deadline, retries - 1)
+    outcome -> outcome
   }
 }
 
-/// Runs a generator on the node with the fewest such streams, and passes each
-/// item to `step` as it arrives, in the calling process.
+fn first_attempt(call: Call(input), start_timeout: Timeout) -> Attempt {
+  Attempt(
+    name: call.name,
+    argument: call.encode(call.input),
+    node: call.node,
+    start_deadline: deadline(start_timeout),
+    is_retry: False,
+  )
+}
+
+/// A lost attempt may have run, so the next one must not end as `Overloaded`.
+fn next_attempt(attempt: Attempt) -> Attempt {
+  Attempt(..attempt, start_deadline: deadline(Infinity), is_retry: True)
+}
+
+fn to_failure(
+  outcome: Result(value, TryError(exception)),
+) -> Result(value, Failure(exception)) {
+  case outcome {
+    Ok(value) -> Ok(value)
+    Error(Failed(failure)) -> Error(failure)
+    Error(Overloaded(_)) -> panic as "the call has no start timeout"
+  }
+}
+
+/// Runs a generator, and passes each item to `step` as it arrives, in the
+/// calling process.
 ///
-/// This waits while no connected node serves the name. A failure is returned
-/// after the items that came before it. The generator is closed if `step`
-/// returns `Stop` or panics, or if the calling process exits.
+/// This waits for a worker as `run` does. A failure is returned after the items
+/// that came before it. The generator is closed if `step` returns `Stop` or
+/// panics, or if the calling process exits.
 pub fn fold(
   call: Call(input),
   from initial: accumulator,
   with step: fn(accumulator, item) -> Next(accumulator),
 ) -> Result(accumulator, Failure(exception)) {
-  fold_until(call, deadline(call.timeout), initial, step)
+  first_attempt(call, Infinity)
+  |> fold_until(deadline(call.timeout), call.retries, initial, step)
+  |> to_failure
+}
+
+/// Like `fold`, but with the start timeout of `try_run`.
+pub fn try_fold(
+  call: Call(input),
+  start_timeout milliseconds: Int,
+  from initial: accumulator,
+  with step: fn(accumulator, item) -> Next(accumulator),
+) -> Result(accumulator, TryError(exception)) {
+  first_attempt(call, Milliseconds(milliseconds))
+  |> fold_until(deadline(call.timeout), call.retries, initial, step)
 }
 
 fn fold_until(
-  call: Call(input),
+  attempt: Attempt,
   deadline: Deadline,
+  retries: Int,
   initial: accumulator,
   step: fn(accumulator, item) -> Next(accumulator),
-) -> Result(accumulator, Failure(exception)) {
+) -> Result(accumulator, TryError(exception)) {
   // Only an outer `Error` may be retried: it comes before the first item.
   let opened = {
     use session <- with_session(deadline)
-    case open_stream(session, call.name, call.encode(call.input), call.node) {
+    case open_stream(session, attempt) {
       Ok(batch) -> Ok(fold_batch(session, batch, initial, step))
-      Error(failure) -> Error(failure)
+      Error(error) -> Error(error)
     }
   }
 
   case opened {
     Ok(outcome) -> outcome
-    Error(WorkerLost(_)) if call.retries > 0 ->
-      Call(..call, retries: call.retries - 1)
-      |> fold_until(deadline, initial, step)
-    Error(failure) -> Error(failure)
+    Error(Failed(WorkerLost(_))) if retries > 0 ->
+      fold_until(next_attempt(attempt), deadline, retries - 1, initial, step)
+    Error(error) -> Error(error)
   }
 }
 
@@ -203,13 +273,13 @@ fn fold_batch(
   batch: Batch(item),
   accumulator: accumulator,
   step: fn(accumulator, item) -> Next(accumulator),
-) -> Result(accumulator, Failure(exception)) {
+) -> Result(accumulator, TryError(exception)) {
   case batch {
     Done -> Ok(accumulator)
     // A slow `step` can reach the deadline in the middle of a batch.
     Items([item, ..rest], stream) ->
       case has_expired(session) {
-        True -> Error(TimedOut)
+        True -> Error(Failed(TimedOut))
         False ->
           case step(accumulator, item) {
             Continue(next) ->
@@ -220,7 +290,7 @@ fn fold_batch(
     Items([], stream) ->
       case read_stream(session, stream) {
         Ok(batch) -> fold_batch(session, batch, accumulator, step)
-        Error(failure) -> Error(failure)
+        Error(error) -> Error(error)
       }
   }
 }
@@ -243,22 +313,17 @@ fn has_expired(session: Session) -> Bool
 @external(erlang, "python_ffi", "run_job")
 fn run_job(
   session: Session,
-  name: String,
-  argument: Term,
-  node: Target,
-  is_retry: Bool,
-) -> Result(value, Failure(exception))
+  attempt: Attempt,
+) -> Result(value, TryError(exception))
 
 @external(erlang, "python_ffi", "open_stream")
 fn open_stream(
   session: Session,
-  name: String,
-  argument: Term,
-  node: Target,
-) -> Result(Batch(item), Failure(exception))
+  attempt: Attempt,
+) -> Result(Batch(item), TryError(exception))
 
 @external(erlang, "python_ffi", "read_stream")
 fn read_stream(
   session: Session,
   stream: OpenStream,
-) -> Result(Batch(item), Failure(exception))
+) -> Result(Batch(item), TryError(exception))

@@ -2,14 +2,18 @@
 -module(python_ffi).
 
 -export([identity/1, encode_arguments/1, deadline/1, with_session/2, has_expired/1]).
--export([run_job/5, open_stream/4, read_stream/2]).
+-export([run_job/2, open_stream/2, read_stream/2]).
 
 -define(ENVELOPE(Sender, Body), {'$barnacle_jobs', 1, Sender, Body}).
 -define(JOB_ID, 1).
 -define(POLL_MS, 50).
+-define(RECONNECT_MS, 1000).
+-define(WARN_AFTER_MS, 3000).
+-define(MAX_LISTED_NAMES, 20).
 -define(COUNT_TIMEOUT_MS, 500).
 -define(MAX_COUNTED_SERVERS, 20).
 -define(MAX_STREAMS, 1000).
+-define(WINDOW, 1). % With a window of one byte, all items of a stream arrive as replies.
 -define(NO_LIMIT, (1 bsl 62)).
 -define(MAX_WAIT_MS, 16#FFFFFFFF). % The longest timeout that `receive` accepts.
 
@@ -59,7 +63,7 @@ serve() ->
 in_session({Session, Deadline}, Function) ->
     case remaining(Deadline) of
         0 ->
-            {error, timed_out};
+            failed(timed_out);
         Timeout ->
             Alias = monitor(process, Session, [{alias, reply_demonitor}]),
             Session ! {run, Alias, Function},
@@ -70,54 +74,163 @@ in_session({Session, Deadline}, Function) ->
                 demonitor(Alias, [flush]),
                 receive
                     {Alias, Outcome} -> Outcome
-                after 0 -> {error, timed_out}
+                after 0 -> failed(timed_out)
                 end
             end
     end.
 
-%% Without its scope, `pg` reports empty groups, and the call would wait for ever.
-members(Group, Target) ->
+%% -- Finding workers -----------------------------------------------------------------------------
+
+%% Runs `Start(Call)` in the session. `Kind` is `job` or `stream`.
+start_call({Pid, Deadline} = Session, Attempt, Kind, Start) ->
+    {attempt, Name, Argument, Target, StartDeadline, IsRetry} = Attempt,
+    Call = #{
+        kind => Kind,
+        name => Name,
+        argument => Argument,
+        target => Target,
+        is_retry => IsRetry,
+        deadline => Deadline,
+        start_deadline => StartDeadline,
+        warn_at => deadline({milliseconds, ?WARN_AFTER_MS})
+    },
     case whereis(pg) of
-        undefined -> {error, pg_not_started};
-        _ -> {ok, [Pid || Pid <- lists:usort(pg:get_members(Group)), is_on(Target, Pid)]}
+        undefined ->
+            %% Without its scope, `pg` reports empty groups, and the call would wait for ever.
+            failed(pg_not_started);
+        _ ->
+            connect(Target, Pid),
+            Outcome = in_session(Session, fun() -> Start(Call) end),
+            %% `TimedOut` has no field for the cause.
+            Outcome =:= failed(timed_out) andalso warn_if_unserved(Call, "timed out"),
+            Outcome
     end.
+
+%% Connecting can block for seconds, which must not delay the call's timeouts.
+connect(any_node, _Session) ->
+    ok;
+connect({on_node, Name}, Session) ->
+    spawn(fun() -> stay_connected(binary_to_atom(Name), monitor(process, Session)) end).
+
+stay_connected(Node, Monitor) ->
+    lists:member(Node, nodes([this, connected])) orelse net_kernel:connect_node(Node),
+    receive
+        {'DOWN', Monitor, _, _, _} -> ok
+    after ?RECONNECT_MS -> stay_connected(Node, Monitor)
+    end.
+
+job_workers(Name, Call) -> members({barnacle_jobs, 1, binary_to_atom(Name)}, Call).
+
+stream_servers(#{name := Name} = Call) -> members({stream, binary_to_atom(Name)}, Call).
+
+members(Group, #{target := Target}) ->
+    [Pid || Pid <- lists:usort(pg:get_members(Group)), is_on(Target, Pid)].
 
 is_on(any_node, _Pid) -> true;
 is_on({on_node, Name}, Pid) -> atom_to_binary(node(Pid)) =:= Name.
 
+poll_interval(#{start_deadline := Deadline}) -> min(?POLL_MS, remaining(Deadline)).
+
+%% Only for a call that no worker holds, because `Overloaded` promises that it will not run.
+keep_waiting(#{start_deadline := StartDeadline, warn_at := WarnAt} = Call, Continue) ->
+    case {remaining(StartDeadline), remaining(WarnAt)} of
+        {0, _} ->
+            Reason = ["no worker has started ", label(Call), " in time", explain(Call)],
+            {error, {overloaded, unicode:characters_to_binary(Reason)}};
+        {_, 0} ->
+            case warn_if_unserved(Call, "is waiting") of
+                true -> Continue(Call#{warn_at := infinity});
+                false -> Continue(Call#{warn_at := deadline({milliseconds, ?WARN_AFTER_MS})})
+            end;
+        _ ->
+            Continue(Call)
+    end.
+
+warn_if_unserved(Call, Event) ->
+    case explain(Call) of
+        [] ->
+            false;
+        Cause ->
+            logger:warning("a call of ~ts ~ts~ts", [label(Call), Event, Cause]),
+            true
+    end.
+
+%% Returns the end of a sentence that says why the call has no worker, or `[]` if it has one.
+explain(#{kind := Kind, name := Name, target := Target} = Call) ->
+    Served = served(Call),
+    Connected = [{on_node, atom_to_binary(Node)} || Node <- nodes([this, connected])],
+    case {lists:member({Name, Kind}, Served), lists:member(Target, Connected), Target} of
+        {true, _, _} -> [];
+        {_, _, any_node} -> [": no connected node serves it", list_served(Served)];
+        {_, true, {on_node, Node}} -> [": ", Node, " does not serve it", list_served(Served)];
+        {_, false, {on_node, Node}} -> [": ", Node, " is not connected"]
+    end.
+
+served(Call) ->
+    lists:usort([
+        Entry
+     || Group <- pg:which_groups(), Entry <- served_by(Group), members(Group, Call) =/= []
+    ]).
+
+served_by({stream, Name}) when is_atom(Name) ->
+    [{atom_to_binary(Name), stream}];
+served_by({barnacle_jobs, 1, Name}) when is_atom(Name) ->
+    case atom_to_binary(Name) of
+        <<"remote-stream:", _/binary>> -> [];
+        Text -> [{Text, job}]
+    end;
+served_by(_Group) ->
+    [].
+
+list_served([]) ->
+    " (served: none)";
+list_served(Served) ->
+    Listed = [describe(Entry) || Entry <- lists:sublist(Served, ?MAX_LISTED_NAMES)],
+    More = ["..." || length(Served) > ?MAX_LISTED_NAMES],
+    [" (served: ", lists:join(", ", Listed ++ More), ")"].
+
+label(#{name := Name, kind := Kind}) -> describe({Name, Kind}).
+
+describe({<<"remote:", Name/binary>>, job}) -> ["function ", quote(Name)];
+describe({<<"remote:", Name/binary>>, stream}) -> ["generator ", quote(Name)];
+describe({Name, Kind}) -> [atom_to_list(Kind), " ", quote(Name)].
+
+quote(Name) -> io_lib:write_string(unicode:characters_to_list(Name)).
+
 %% -- Jobs ----------------------------------------------------------------------------------------
 
-run_job(Session, Name, Argument, Target, IsRetry) ->
-    in_session(Session, fun() ->
-        Job = #{
-            group => {barnacle_jobs, 1, binary_to_atom(Name)},
-            target => Target,
-            entry => {?JOB_ID, term_to_binary(Argument), #{alone => IsRetry}}
-        },
-        reserve(Job, [])
+run_job(Session, Attempt) ->
+    start_call(Session, Attempt, job, fun(#{name := Name} = Call) ->
+        submit(Call, fun() -> {job_workers(Name, Call), []} end)
     end).
+
+%% `Find` returns the job workers, and the legacy stream servers that could be used instead. If
+%% there are such servers when no worker grants a turn, the outcome is `{legacy, Servers}`.
+submit(#{argument := Argument, is_retry := IsRetry} = Call, Find) ->
+    Job = Call#{find => Find, entry => {?JOB_ID, term_to_binary(Argument), #{alone => IsRetry}}},
+    {Members, _Legacy} = Find(),
+    reserve(Job, Members, []).
 
 %% The job is sent only in answer to a grant. A worker that is already dead or draining grants
 %% nothing, so it cannot use up the only attempt. `Workers` are those that have a reservation.
-reserve(#{group := Group, target := Target} = Job, Workers) ->
-    case members(Group, Target) of
-        {ok, Members} ->
-            New = Members -- Workers,
-            lists:foreach(fun reserve_at/1, New),
-            await_grant(Job, New ++ Workers);
-        Error ->
-            Error
-    end.
+reserve(#{deadline := Deadline} = Job, Members, Workers) ->
+    New = Members -- Workers,
+    [reserve_at(Worker, Deadline) || Worker <- New],
+    await_grant(Job, New ++ Workers).
 
-reserve_at(Worker) ->
+reserve_at(Worker, Deadline) ->
     monitor(process, Worker),
-    command(Worker, {open, #{}}),
+    command(Worker, {open, session_options(Deadline)}),
     command(Worker, {reserve, 1}).
 
-await_grant(#{entry := {_, Payload, _} = Entry} = Job, Workers) ->
+%% An overloaded worker prefers the calls that can still finish in time. A tenth is kept as a margin.
+session_options(infinity) -> #{};
+session_options(Deadline) -> #{time_left => remaining(Deadline) * 9 div 10}.
+
+await_grant(#{entry := {_, Payload, _} = Entry, find := Find} = Job, Workers) ->
     receive
         ?ENVELOPE(_, {grant, _, _, _, MaxBytes}) when byte_size(Payload) > MaxBytes ->
-            {error, limit_exceeded};
+            failed(limit_exceeded);
         ?ENVELOPE(Worker, {grant, Grant, _, _, _}) ->
             command(Worker, {run, Grant, [Entry], 0}),
             [command(Other, {reserve, 0}) || Other <- Workers, Other =/= Worker],
@@ -126,8 +239,11 @@ await_grant(#{entry := {_, Payload, _} = Entry} = Job, Workers) ->
             await_grant(Job, Workers -- [Worker]);
         {'DOWN', _, _, Worker, _} ->
             await_grant(Job, Workers -- [Worker])
-    after ?POLL_MS ->
-        reserve(Job, Workers)
+    after poll_interval(Job) ->
+        case Find() of
+            {Members, []} -> keep_waiting(Job, fun(Next) -> reserve(Next, Members, Workers) end);
+            {_Members, Legacy} -> {legacy, Legacy}
+        end
     end.
 
 await_result(Job, Worker, Workers) ->
@@ -152,48 +268,81 @@ command(Worker, Body) -> Worker ! ?ENVELOPE(self(), Body).
 job_result(ok, Value, _) -> {ok, Value};
 job_result(error, Reason, Metadata) -> failure(Reason, maps:get(failure, Metadata, #{}));
 job_result(lost, Reason, _) -> lost(Reason);
-job_result(too_large, _Size, _) -> {error, limit_exceeded}.
+job_result(too_large, _Size, _) -> failed(limit_exceeded).
 
 %% -- Streams -------------------------------------------------------------------------------------
 
-open_stream(Session, Name, Argument, Target) ->
-    in_session(Session, fun() -> open({stream, binary_to_atom(Name)}, Argument, Target) end).
+open_stream(Session, Attempt) -> start_call(Session, Attempt, stream, fun open/1).
 
 read_stream(Session, {_Server, Ref} = Stream) ->
     in_session(Session, fun() -> request(Stream, {next, Ref}) end).
 
-open(Group, Argument, Target) ->
-    case members(Group, Target) of
-        {ok, Servers} ->
-            case open_at(by_load(Servers), Argument) of
-                unavailable ->
-                    timer:sleep(?POLL_MS),
-                    open(Group, Argument, Target);
-                Outcome ->
-                    Outcome
-            end;
-        Error ->
-            Error
+open(Call) ->
+    case try_open(Call) of
+        unavailable ->
+            timer:sleep(poll_interval(Call)),
+            keep_waiting(Call, fun open/1);
+        Outcome ->
+            Outcome
     end.
+
+%% A remote generator is a job that names its reader. The job needs a process of its own, which
+%% answers the grants of other workers while this one reads.
+try_open(#{name := <<"remote:", Function/binary>>, argument := Argument} = Call) ->
+    {Reader, Ref} = {self(), make_ref()},
+    Job = Call#{argument := Argument#{reader => {Reader, Ref, ?WINDOW, ?NO_LIMIT, ?NO_LIMIT}}},
+    Find = fun() -> generator_workers(Function, Call) end,
+    spawn_link(fun() -> Reader ! {job, Ref, submit(Job, Find)} end),
+    receive
+        {Ref, {started, Server}} -> await_first_reply({Server, Ref});
+        {job, Ref, {legacy, Servers}} -> open_at(Servers, Argument);
+        {job, Ref, {ok, {error, noproc}}} -> unavailable;
+        {job, Ref, {ok, {error, Reason}}} -> refusal(Reason);
+        {job, Ref, {error, _} = Error} -> Error
+    end;
+try_open(#{argument := Argument} = Call) ->
+    open_at([Server || {_Load, Server} <- loads(stream_servers(Call))], Argument).
+
+await_first_reply({Server, Ref} = Stream) ->
+    Monitor = monitor(process, Server),
+    receive
+        {Ref, Reply} -> parse_reply(Reply, Stream);
+        {job, Ref, {error, {failed, {worker_lost, _}}} = Error} -> Error;
+        {'DOWN', Monitor, _, _, Reason} -> lost(Reason)
+    end.
+
+%% Older releases have a stream server, but no job worker.
+generator_workers(Function, Call) ->
+    Workers = job_workers(<<"remote-stream:", Function/binary>>, Call),
+    Nodes = [node(Worker) || Worker <- Workers],
+    HasWorker = fun(Server) -> lists:member(node(Server), Nodes) end,
+    {Current, Legacy} = lists:partition(HasWorker, stream_servers(Call)),
+    {Workers, free_legacy_servers(Legacy, Current)}.
+
+%% A legacy server probably has a free slot if it is idle, or has fewer streams than the others.
+free_legacy_servers([], _Current) ->
+    [];
+free_legacy_servers(Legacy, Current) ->
+    Limit = lists:min([?NO_LIMIT + 1 | [Load || {Load, _} <- loads(Current)]]),
+    [Server || {Load, Server} <- loads(Legacy), Load < max(Limit, 1)].
 
 open_at([], _Argument) ->
     unavailable;
 open_at([Server | Others], Argument) ->
     Ref = make_ref(),
-    % The long form of `open` asks for the details of exceptions. With a window of one byte, all
-    % items arrive as replies.
-    case request({Server, Ref}, {open, Ref, Argument, 1, ?NO_LIMIT, ?NO_LIMIT}) of
-        draining -> open_at(Others, Argument);
-        {error, {worker_lost, <<"noproc">>}} -> open_at(Others, Argument);
+    % The long form of `open` asks for the details of exceptions.
+    case request({Server, Ref}, {open, Ref, Argument, ?WINDOW, ?NO_LIMIT, ?NO_LIMIT}) of
+        unavailable -> open_at(Others, Argument);
+        {error, {failed, {worker_lost, <<"noproc">>}}} -> open_at(Others, Argument);
         Outcome -> Outcome
     end.
 
-%% Sorts a sample of the servers by their number of open streams, and drops unavailable servers.
-by_load(Servers) ->
+%% Returns a sample of the available servers with their numbers of open streams, the lowest first.
+loads(Servers) ->
     Shuffled = lists:sort([{rand:uniform(), Server} || Server <- Servers]),
     Sample = lists:sublist(Shuffled, ?MAX_COUNTED_SERVERS),
     Loads = [{load(Server), Server} || {_, Server} <- Sample],
-    [Server || {Load, Server} <- lists:keysort(1, Loads), Load =/= unavailable].
+    [Entry || {Load, _} = Entry <- lists:keysort(1, Loads), Load =/= unavailable].
 
 %% A draining server reports more than the maximum. It may end before it can refuse the stream.
 load(Server) ->
@@ -207,42 +356,45 @@ load(Server) ->
 
 request({Server, _Ref} = Stream, Request) ->
     try gen_server:call(Server, Request, infinity) of
-        Items when is_list(Items) -> {ok, {items, Items, Stream}};
-        done -> {ok, done};
-        {_Kind, Reason} -> stream_failure(Reason)
+        Reply -> parse_reply(Reply, Stream)
     catch
         exit:{Reason, _Call} -> lost(Reason)
     end.
 
-%% The details of an exception arrive before the reply. A refusal has none.
-stream_failure(Reason) ->
+parse_reply(Items, Stream) when is_list(Items) ->
+    {ok, {items, Items, Stream}};
+parse_reply(done, _Stream) ->
+    {ok, done};
+parse_reply({_Kind, Reason}, _Stream) ->
+    %% The details of an exception arrive before the reply. A refusal has none.
     receive
         {{failure, Details}, []} -> failure(Reason, Details)
-    after 0 ->
-        case Reason of
-            draining -> draining;
-            system_limit -> {error, limit_exceeded};
-            _ -> failure(Reason, #{})
-        end
+    after 0 -> refusal(Reason)
     end.
+
+refusal(draining) -> unavailable;
+refusal(system_limit) -> failed(limit_exceeded);
+refusal(Reason) -> failure(Reason, #{}).
 
 %% -- Failures ------------------------------------------------------------------------------------
 
+failed(Failure) -> {error, {failed, Failure}}.
+
 failure(_Reason, #{raised := #{record := Record}}) ->
-    {error, {raised, Record}};
+    failed({raised, Record});
 failure(_Reason, #{type := Class, message := Message, frames := Frames}) ->
-    {error, {python_error, Class, Message, iolist_to_binary(lists:map(fun frame/1, Frames))}};
+    failed({python_error, Class, Message, iolist_to_binary(lists:map(fun frame/1, Frames))});
 failure({python_error, Class, Message}, _) when is_binary(Class), is_binary(Message) ->
-    {error, {python_error, Class, Message, <<>>}};
+    failed({python_error, Class, Message, <<>>});
 failure(Reason, _) ->
-    {error, {python_error, <<"barnacle_trio.RemoteError">>, format(Reason), <<>>}}.
+    failed({python_error, <<"barnacle_trio.RemoteError">>, format(Reason), <<>>}).
 
 frame({File, Line, Function, Source}) ->
     ["  File \"", File, "\", line ", integer_to_binary(Line), ", in ", Function, "\n",
         "    ", Source, "\n"].
 
-lost(system_limit) -> {error, limit_exceeded};
+lost(system_limit) -> failed(limit_exceeded);
 lost({nodedown, _Node}) -> lost(noconnection);
-lost(Reason) -> {error, {worker_lost, format(Reason)}}.
+lost(Reason) -> failed({worker_lost, format(Reason)}).
 
 format(Term) -> unicode:characters_to_binary(io_lib:format("~0tp", [Term], [{chars_limit, 1000}])).

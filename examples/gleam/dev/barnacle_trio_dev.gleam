@@ -3,7 +3,7 @@
 //// ```sh
 //// python worker.py &
 //// gleam build
-//// ERL_FLAGS="-name my_gleam@127.0.0.1 -setcookie my_cookie -kernel start_pg true" gleam run
+//// ERL_FLAGS="-name my_gleam@127.0.0.1 -setcookie my_cookie -kernel start_pg true" gleam dev
 //// ```
 
 import python.{Continue}
