@@ -40,7 +40,7 @@ from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.distribution._processes.inbox import MAX_MAILBOX
 from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.node_services import NodeServices, Rex
-from barnacle_trio.distribution._processes.signals import Dest, GlobalName, Signals
+from barnacle_trio.distribution._processes.signals import Dest, GlobalName
 from barnacle_trio.distribution._protocol.control import Identifiers
 from barnacle_trio.etf import Atom, Pid, Reference
 from barnacle_trio.etf._speed import COMPILED
@@ -106,10 +106,10 @@ class Runtime:
         self.handshake_server = HandshakeServer(self.manager, self.dialler)
 
         # Step 2: processes, and the routing of signals to them.
-        signals = Signals(
+        classes = FAST_PATH if COMPILED else SLOW_PATH
+        signals = classes.signals(
             name, self.peers, self.dialler, nursery, settings.limits, settings.auto_connect
         )
-        classes = FAST_PATH if COMPILED else SLOW_PATH
         self.processes = classes.processes(
             self.identifiers, signals, ActiveCalls(name), self._find_global_name
         )

@@ -15,15 +15,18 @@ from barnacle_trio.distribution._processes.exposed import Exposed
 from barnacle_trio.distribution._processes.messaging import Messaging
 from barnacle_trio.distribution._processes.router import Processes, Router
 from barnacle_trio.distribution._processes.rpc import RpcClient
+from barnacle_trio.distribution._processes.signals import Signals
 from .exposed import FastExposed
 from .messaging import FastMessaging
 from .routing import FastProcesses, FastRouter
 from .rpc import FastRpcClient
+from .signals import FastSignals
 
 
 class Implementation(NamedTuple):
     """The classes that a node uses to send and receive signals."""
 
+    signals: type[Signals]
     processes: type[Processes]
     router: type[Router]
     messaging: type[Messaging]
@@ -31,5 +34,7 @@ class Implementation(NamedTuple):
     calls: type[RpcClient]
 
 
-SLOW_PATH = Implementation(Processes, Router, Messaging, Exposed, RpcClient)
-FAST_PATH = Implementation(FastProcesses, FastRouter, FastMessaging, FastExposed, FastRpcClient)
+SLOW_PATH = Implementation(Signals, Processes, Router, Messaging, Exposed, RpcClient)
+FAST_PATH = Implementation(
+    FastSignals, FastProcesses, FastRouter, FastMessaging, FastExposed, FastRpcClient
+)

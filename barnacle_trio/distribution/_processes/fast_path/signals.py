@@ -1,0 +1,36 @@
+"""The fast path for messages from one pid to another, such as those of the job protocol."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from barnacle_trio._names import NodeName
+from barnacle_trio.distribution._processes.signals import Signals
+from barnacle_trio.distribution._protocol import control
+from barnacle_trio.etf._speed import write_frame
+from .messaging import MAX_ROUTES
+
+
+class FastSignals(Signals):
+    """Sends a message by appending the encoded payload to a cached frame prefix."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        # By the encoded sender, the encoded receiver and the distribution flags.
+        self._prefixes: dict[tuple[bytes, bytes, int], bytes] = {}
+
+    def try_send(self, peer: NodeName, message: control.Message) -> bool:
+        connection = self.get(peer)
+        if connection is not None and type(message) is control.Send and message.sender is not None:
+            key = (message.sender.wire, message.to.wire, connection.agreed_bits)
+            prefix = self._prefixes.get(key)
+            if prefix is None:
+                if len(self._prefixes) >= MAX_ROUTES:
+                    self._prefixes.clear()
+                prefix = self._prefixes[key] = control.encode_head(message, connection.agreed_bits)
+
+            frame = write_frame(prefix, message.payload, self.limits)
+            if frame is not None and connection.try_send_frame(frame):
+                return True
+
+        return super().try_send(peer, message)
