@@ -11,6 +11,7 @@ from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom, EncodeError, Map
 from .base import STRUCT, Conversion, Convert, Resolver, is_map, is_struct
 from .budget import counted, spend_elements
+from .columns import convert_items, dump_column, load_column
 from .errors import ConversionError, mismatch
 from .hints import class_of, name_of
 from .subclasses import as_exactly
@@ -25,17 +26,6 @@ MAX_HASH_COLLISIONS = 64
 
 MAP_SET, _MAP = Atom("Elixir.MapSet"), Atom("map")
 _GLEAM_SET = Atom("set")
-
-
-def convert_items(convert: Convert, items: Iterable[Any]) -> list[Any]:
-    converted: list[Any] = []
-    try:
-        for item in items:
-            converted.append(convert(item))
-    except ConversionError as error:
-        error.at(len(converted))
-        raise
-    return converted
 
 
 def _convert_keys(convert: Convert, keys: Iterable[Any], role: str) -> list[Any]:
@@ -153,12 +143,13 @@ def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) ->
     cls, name = class_of(annotation), name_of(annotation)
 
     def dump(value: Any) -> list[Any]:
-        return convert_items(item.dump, counted(_require(cls, value)))
+        values = counted(_require(cls, value))
+        return dump_column(item, values) or convert_items(item.dump, values)
 
     def load(term: Any) -> Any:
         if type(term) not in (list, arrives_as):
             raise mismatch(name, term)
-        items = convert_items(item.load, term)
+        items = load_column(item, term) or convert_items(item.load, term)
         return items if arrives_as is list else arrives_as(items)
 
     return Conversion(name, dump, load, {arrives_as}, {(list,)}, {arrives_as})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from inspect import getattr_static
 from types import SimpleNamespace
 from typing import Any
 
@@ -57,6 +58,12 @@ def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[st
 
 
 def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:
+    base_model = sys.modules["pydantic.main"].BaseModel
+    if getattr_static(model, "model_validate") is getattr_static(base_model, "model_validate"):
+        # This is all that the method does, and calling the method would take half as long again.
+        return lambda values: model.__pydantic_validator__.validate_python(
+            values, by_name=True, by_alias=False
+        )
     if not is_sqlmodel(model):
         return lambda values: model.model_validate(values, by_name=True, by_alias=False)
 

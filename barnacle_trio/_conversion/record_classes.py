@@ -40,6 +40,7 @@ class RecordClass:
       classes: the classes of its instances.
       fields: the fields, in the order of their definition.
       create: takes a dict of the fields.
+      create_from_args: if set, does the same faster, given all fields as positional arguments.
       get: reads a field, with the signature of `getattr`.
       check: raises `ConversionError` if an instance has data outside of its fields.
       may_change_fields: whether ``create`` runs user code, such as a validator.
@@ -54,6 +55,7 @@ class RecordClass:
     check: Callable[[Any], None] | None = None
     may_change_fields: bool = False
     checks_constraints: bool = False
+    create_from_args: Callable[..., Any] | None = None
 
 
 def is_record(annotation: Any) -> bool:
@@ -111,6 +113,7 @@ def _inspect_dataclass(annotation: Any) -> RecordClass:
         _constructor(cls, fields, parameters),
         may_change_fields=hasattr(cls, "__post_init__") or _has_custom_assignment(cls, fields),
         checks_constraints=is_pydantic,
+        create_from_args=cls if not is_pydantic and _takes_in_order(cls, fields) else None,
     )
 
 
@@ -157,6 +160,11 @@ def _is_generated(method: Any) -> bool:
         method.__code__.co_filename.startswith(("<string>", "<attrs generated"))
         or method.__globals__.get("__name__", "").startswith("attr.")
     )
+
+
+def _takes_in_order(cls: Any, fields: list[Field]) -> bool:
+    """Return whether the positional parameters of the constructor are exactly the fields."""
+    return inspect.getfullargspec(cls.__init__).args[1:] == [field.name for field in fields]
 
 
 def _check_parameters(cls: type, parameters: dict[str, str]) -> None:
@@ -221,7 +229,7 @@ def _inspect_pydantic_model(cls: Any) -> RecordClass:
     pydantic_classes.require_usable(cls)
 
     def check(value: Any) -> None:
-        if value.model_extra:
+        if value.__pydantic_extra__:  # `model_extra` is a slower property for this.
             name = quote(next(iter(value.model_extra)))
             raise ConversionError(f"the extra field {name} would be lost: declare it")
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Any
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom, Map
 from .base import MISSING, Conversion, Resolver, decoded_atom, shape_of
 from .budget import spend_elements
+from .columns import dump_records, load_records
 from .defaults import needs_none, or_none
 from .errors import ConversionError, call_user_code, mismatch
 from .hints import name_of, replace_self
@@ -120,7 +122,12 @@ def _map_conversion(
             values = {n: item for n, item in values.items() if not (item is None and n in nullable)}
         return call_user_code(record.name, record.create, values)
 
-    return Conversion(record.name, dump, load, classes, {(dict,)}, fields=conversions)
+    conversion = Conversion(record.name, dump, load, classes, {(dict,)}, fields=conversions)
+    # Columns need fields, and a way to read them that cannot raise `ConversionError`.
+    if conversions and not nullable and get in (getattr, dict.get):
+        conversion.dump_list = partial(dump_records, record, conversions)
+        conversion.load_list = partial(load_records, record, conversions)
+    return conversion
 
 
 def get_by_text_key(term: Any, name: str) -> Any:

@@ -140,6 +140,7 @@ class _Resolver:
             setattr(conversion, field.name, getattr(created, field.name))
         if conversion in self._seen_again:  # It was needed for its own creation.
             conversion.dump = tracking_references(conversion.dump)
+            conversion.dump_list = conversion.load_list = None
         return conversion
 
 

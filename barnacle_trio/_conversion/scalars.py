@@ -128,7 +128,7 @@ def _dump_finite_float(value: Any) -> float:
     return term
 
 
-def _load_float(term: Any) -> float:
+def load_float(term: Any) -> float:
     if type(term) is float:
         return term
     if type(term) is Atom and term in NON_FINITE_FLOATS:
@@ -139,9 +139,9 @@ def _load_float(term: Any) -> float:
 def float_conversion(_annotation: Any, resolver: Resolver) -> Conversion:
     shapes: set[Shape] = {(float,)}
     if resolver.style == "gleam":
-        return Conversion("float", _dump_finite_float, _load_float, {float}, shapes, {int, Atom})
+        return Conversion("float", _dump_finite_float, load_float, {float}, shapes, {int, Atom})
     shapes |= {(Atom, atom) for atom in NON_FINITE_FLOATS}
-    return Conversion("float", dump_float, _load_float, {float}, shapes, {int})
+    return Conversion("float", dump_float, load_float, {float}, shapes, {int})
 
 
 def _dump_uuid(value: Any) -> bytes:

@@ -11,7 +11,8 @@ from barnacle_trio.etf import Atom, Map
 from . import structs
 from .base import Conversion, Convert, is_struct, shape_of
 from .budget import counted, tracking_references
-from .containers import MAP_SET, convert_items, dump_dict, dump_map_set, load_dict, load_map_set
+from .columns import convert_items
+from .containers import MAP_SET, dump_dict, dump_map_set, load_dict, load_map_set
 from .errors import ConversionError, describe, mismatch
 from .scalars import (
     NON_FINITE_FLOATS,

@@ -1,0 +1,150 @@
+"""Long lists, which are converted by columns, give the results and the errors of single values."""
+
+import math
+from dataclasses import dataclass, field
+from typing import Annotated, TypedDict
+
+import attrs
+import pydantic
+import pytest
+from annotated_types import Gt
+
+from barnacle_trio import Atom, ConversionError, from_term, to_term
+from barnacle_trio._conversion import columns
+from barnacle_trio._conversion.api import converter_for, within_limits
+from barnacle_trio.etf import EncodeError, Limits
+from tests.conversion.values import Order, Pair, Point, atom_map, dump_error, load_error
+
+LENGTH = columns.MIN_COLUMN_LENGTH
+
+
+@dataclass
+class Row:
+    id: int
+    name: str
+    price: float
+    active: bool = True
+
+
+@dataclass
+class SpecialRow(Row):
+    pass
+
+
+@dataclass
+class Reordered:
+    first: int = field(kw_only=True)
+    second: int
+    derived: int = field(init=False, default=0)
+
+
+@dataclass
+class Normalized:
+    name: str
+
+    def __post_init__(self):
+        self.name += "!"
+
+
+@attrs.define
+class Checked:
+    number: int = attrs.field(validator=attrs.validators.gt(0))
+
+
+class Model(pydantic.BaseModel, extra="allow"):
+    id: int = pydantic.Field(gt=0)
+    name: str = "default"
+
+
+class Options(TypedDict, total=False):
+    id: int
+    name: str
+
+
+ROW = Row(1, "é", 0.5)
+ODD_SCALARS = [0, -1, True, 2**60 + 1, -0.0, math.nan, -math.inf, "x" * 99, "\ud800", b"\xff", None]
+ODD_TERMS = [*ODD_SCALARS, Atom("nan"), b"text", [], {}]
+
+# An annotation, a usual value, and values of which one is put among the usual ones.
+CASES = [
+    (int, 1, ODD_SCALARS),
+    (float, 0.5, ODD_SCALARS),
+    (str, "é", ODD_SCALARS),
+    (int | None, 1, ODD_SCALARS),
+    (Annotated[int, Gt(0)], 1, ODD_SCALARS),
+    (Annotated[float, Gt(0)], 0.5, ODD_SCALARS),
+    (Row, ROW, [None, SpecialRow(1, "a", 0.5), Row.__new__(Row)]),
+    *((Row, ROW, [Row(**vars(ROW) | {name: odd}) for odd in ODD_SCALARS]) for name in vars(ROW)),
+    (Reordered, Reordered(2, first=1), []),
+    (Checked, Checked(1), []),
+    (Point, Point(1, 2), []),
+    (Pair, Pair(1), [(1, "a")]),
+    (Order, Order(1), [Order(1, [None])]),
+    (Model, Model(id=1), [Model(id=1, other=2)]),
+    (Options, {"id": 1, "name": "a"}, [{}, {"id": 1, "name": "a", "other": 2}]),
+]
+
+
+def outcome(convert, items, annotation):
+    try:
+        return repr(convert(items, list[annotation]))
+    except ConversionError as error:
+        return str(error)
+
+
+def assert_same_as_one_by_one(monkeypatch, convert, usual, odd, annotation):
+    items = [*[usual] * LENGTH, odd, usual]
+    by_columns = outcome(convert, items, annotation)
+    with monkeypatch.context() as patch:
+        patch.setattr(columns, "MIN_COLUMN_LENGTH", math.inf)
+        assert by_columns == outcome(convert, items, annotation)
+
+
+@pytest.mark.parametrize(("annotation", "usual", "odd_values"), CASES)
+def test_values(monkeypatch, annotation, usual, odd_values):
+    for odd in (usual, *odd_values):
+        assert_same_as_one_by_one(monkeypatch, to_term, usual, odd, annotation)
+
+
+@pytest.mark.parametrize(("annotation", "value"), [case[:2] for case in CASES])
+def test_terms(monkeypatch, annotation, value):
+    usual = to_term(value, annotation)
+    odd_terms = [usual, *ODD_TERMS]
+    if type(usual) is dict:
+        odd_terms.append(usual | atom_map(unknown=1))
+        odd_terms.append({key.name.encode(): item for key, item in usual.items()})
+        odd_terms += [{k: v for k, v in usual.items() if k is not key} for key in usual]
+        odd_terms += [usual | {key: odd} for key in usual for odd in ODD_TERMS]
+
+    for odd in odd_terms:
+        assert_same_as_one_by_one(monkeypatch, from_term, usual, odd, annotation)
+
+
+def test_own_model_validate_is_called():
+    class Strict(Model):
+        @classmethod
+        def model_validate(cls, *_args, **_kwargs):
+            raise ValueError("refused")
+
+    assert "refused" in load_error([atom_map(id=1, name=b"a")] * LENGTH, list[Strict])
+
+
+def test_term_is_a_new_list():
+    values = [1] * LENGTH
+    assert to_term(values, list[int]) is not values
+
+
+def test_checks_around_a_record_still_apply():
+    assert "would change" in dump_error([Normalized("a")] * LENGTH, list[Normalized])
+
+    def refuse(_point):
+        raise ValueError("refused")
+
+    annotation = list[Annotated[Point, pydantic.AfterValidator(refuse)]]
+    assert "refused" in load_error([atom_map(x=1, y=2)] * LENGTH, annotation)
+
+
+@pytest.mark.parametrize("limits", [Limits(max_elements=500), Limits(max_bytes=5000)])
+def test_limits_stop_the_conversion(limits):
+    with pytest.raises(EncodeError):
+        within_limits(limits, converter_for(list[Row]).dump, [Row(1, "x" * 99, 0.5)] * 100)
