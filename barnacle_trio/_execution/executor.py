@@ -12,9 +12,11 @@ process and an asyncio task. `Executors.create` chooses among them. All follow t
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
+from time import perf_counter
 from typing import Any, TypeAlias
 
 import trio
@@ -87,7 +89,13 @@ class Executor(ABC):
 
 
 class Submission:
-    """Calls that were started with `Executor.submit_serial`."""
+    """Calls that were started with `Executor.submit_serial`.
+
+    Attributes:
+      is_serial: whether each call so far has run in the event loop from its start to its end,
+        without waiting. Such calls cannot overlap with others.
+      on_wait: called when a call in the event loop ends that state, because it has to wait.
+    """
 
     def __init__(
         self, executor: Executor, calls: Sequence[CallSpec], on_done: Callable[[int, Any], object]
@@ -98,6 +106,20 @@ class Submission:
         self._index = 0  # The first call whose result has not been delivered.
         self._cancelled: set[int] = set()
         self._scope: trio.CancelScope | None = None  # Set while that call is suspended.
+        self._timed_calls = 0
+        self._timed_seconds = 0.0
+        self.is_serial = True
+        self.on_wait: Callable[[], object] = lambda: None
+
+    @property
+    def seconds_per_call(self) -> float:
+        """The average time of the finished calls, without queues and switches of threads.
+
+        It is infinite if that time is not known for each of them.
+        """
+        if self._timed_calls < max(1, self._index):
+            return math.inf
+        return self._timed_seconds / self._timed_calls
 
     def cancel(self, index: int | None = None) -> None:
         """Cancel the call at ``index``, or all calls if it is None.
@@ -113,7 +135,7 @@ class Submission:
 
         ``on_done`` is not called for the dropped calls.
         """
-        del self._calls[self._index + 1 :]
+        del self._calls[self._settle_current_call() + 1 :]
         return len(self._calls)
 
     def schedule_next(self) -> None:
@@ -121,15 +143,21 @@ class Submission:
         if self._index == len(self._calls):
             return
 
+        # Calls that never wait run in a row, so that their results can be sent together.
+        continues = self.is_serial and self._index > 0
         try:
-            self._executor.tasks.add(self._start)
+            self._executor.tasks.add(self._start, first=continues)
         except RuntimeError:  # The node's nursery is closed.
             trio.lowlevel.current_trio_token().run_sync_soon(self._finish, CANCELLED)
 
     def _cancel(self, index: int) -> None:
         self._cancelled.add(index)
-        if index == self._index and self._scope is not None:
+        if self._scope is not None and index == self._settle_current_call():
             self._scope.cancel("the call was cancelled")
+
+    def _settle_current_call(self) -> int:
+        """Return the index of the call that may be running. No later one starts unnoticed."""
+        return self._index
 
     def _make_coroutine(self) -> Coroutine[Any, Any, Any] | None:
         """Return the coroutine that runs the next call, or None if the call is not to run."""
@@ -146,12 +174,15 @@ class Submission:
             return None
 
         context.run(track_coroutine, coroutine)
+        start = perf_counter()
         try:
             rest = first_step(coroutine, context)
         except StopIteration as stop:
+            self._record_time(perf_counter() - start)
             self._finish(stop.value)
             return None
 
+        self._record_wait()
         self._scope = scope
         if self._index in self._cancelled:
             self._cancel(self._index)
@@ -165,6 +196,15 @@ class Submission:
             self._scope = None
             self._finish(result)
             del result  # The traceback of a failure may refer to this frame.
+
+    def _record_time(self, seconds: float, calls: int = 1) -> None:
+        self._timed_calls += calls
+        self._timed_seconds += seconds
+
+    def _record_wait(self) -> None:
+        if self.is_serial:
+            self.is_serial = False
+            self.on_wait()
 
     def _finish(self, result: Any) -> None:
         self._deliver(result)

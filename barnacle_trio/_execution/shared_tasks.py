@@ -51,11 +51,17 @@ class SharedTasks:
         """Return the number of functions that have not started yet."""
         return len(self._queue)
 
-    def add(self, starter: Starter) -> None:
-        """Start a function as soon as the earlier ones have finished or suspended."""
+    def add(self, starter: Starter, *, first: bool = False) -> None:
+        """Start a function as soon as the earlier ones have finished or suspended.
+
+        If ``first`` is true, it goes before the queued functions.
+        """
         if not self._available_task_count:
             self._add_task()
-        self._queue.append(starter)
+        if first:
+            self._queue.appendleft(starter)
+        else:
+            self._queue.append(starter)
 
     def close(self) -> None:
         """Let the tasks exit once all functions have finished."""

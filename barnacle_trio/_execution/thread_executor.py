@@ -323,6 +323,7 @@ class _ThreadSubmission(Submission):
         put: Callable[[ThreadCall], None],
     ) -> None:
         super().__init__(executor, calls, on_done)
+        self.is_serial = False
         self._is_in_task = False
         self._thread_calls = [
             ThreadCall(executor, args, context, self._on_notified) for args, context in calls
@@ -347,6 +348,7 @@ class _ThreadSubmission(Submission):
             return
 
         if call.has_returned:
+            self._record_time(call.seconds)
             self._deliver(call.take_result())
         elif call.result is NOT_RUN and call.is_cancelled:
             self._deliver(CANCELLED)

@@ -91,6 +91,7 @@ class ThreadCall:
         "notify",
         "result",
         "running",
+        "seconds",
         "unclaimed",
     )
 
@@ -109,6 +110,7 @@ class ThreadCall:
         # A call to run directly afterwards, unless this one is `Unfinished`.
         self.next: ThreadCall | None = None
         self.result = NOT_RUN
+        self.seconds = 0.0  # For how long the function has run.
         self.is_done = False
         self.is_cancelled = False
         # These lists hold at most one element. Since `pop` is atomic, only one thread gets it.
@@ -363,7 +365,8 @@ class SerialThread:
 
         self.current = None
         now = perf_counter()
-        record_duration(call.function, now - start)
+        call.seconds = now - start
+        record_duration(call.function, call.seconds)
         call.function.last_thread = self
 
         is_unfinished = type(call.result) is Unfinished

@@ -86,3 +86,9 @@ class Turn:
     is_cut_short: bool = False  # Whether one of its jobs was cancelled.
     is_suspended: bool = False
     withholds_slot: bool = False  # Whether only `Level.LOCKED` jobs may use its freed slot.
+    is_packed: bool = False  # Whether it was sized for a serial function; see `TurnSize`.
+
+    # How its jobs have run. See `Submission` for the last two.
+    has_given_back: bool = False
+    is_serial: bool = False
+    seconds_per_job: float = math.inf

@@ -32,12 +32,10 @@ from .fair_queue import DeadlineQueue, FairQueue
 from .pipeline import AHEAD_TIMEOUT, window_size
 from .protocol import Level
 from .queue_items import Grant, JobRequest, Lane, Reservation, Turn
+from .turn_size import TurnSize
 
-# Short jobs are granted in groups that take about this many seconds to run.
-TARGET_TURN_SECONDS = 0.004
 # After this many seconds, the jobs of a turn that have not started go back to their submitter.
 MAX_TURN_SECONDS = 0.01
-MAX_TURN_JOBS = 200
 
 # Seconds for which a slot is kept for a submitter that has not answered its grant.
 GRANT_TIMEOUT = 0.25
@@ -103,7 +101,8 @@ class Scheduler:
         self._used_slots = 0
         self._withheld_slots = 0
         self.suspended_turns = 0
-        self._turn_size = batch
+        self._packed_turns: dict[Turn, int] = {}  # Their numbers of jobs, until one of those waits.
+        self._turn_size = TurnSize(batch)
         self._last_progress = -math.inf  # When a turn last started or ended.
         self._grant_numbers = itertools.count(1)
         self._run_time = MovingAverage()  # Of one call of the job function.
@@ -128,7 +127,9 @@ class Scheduler:
     @property
     def capacity(self) -> int:
         """The number of jobs that the worker takes at once: its slots times the jobs per turn."""
-        return self._slots * self._turn_size
+        if self._turn_size.is_serial:  # One turn runs while the jobs of the next one arrive.
+            return max(self._slots, min(self._slots, 2) * self._turn_size.jobs)
+        return self._slots * self._turn_size.jobs
 
     def capacity_for(self, reservation: Reservation) -> int:
         """Return `capacity`, plus the number of jobs that a submitter may send ahead."""
@@ -226,8 +227,8 @@ class Scheduler:
 
     def _window(self) -> int:
         return window_size(
-            slots=self._slots,
-            turn_size=self._turn_size,
+            slots=1 if self._turn_size.is_serial else self._slots,
+            turn_size=self._turn_size.jobs,
             run_time=self._run_time.value,
             round_trip=self._round_trip.value,
         )
@@ -241,7 +242,7 @@ class Scheduler:
         for reservation in waiting:
             if reservation.overdue or self._output.is_congested(reservation.lane.node):
                 continue
-            while max_jobs := min(self._turn_size, reservation.demand, window):
+            while max_jobs := min(self._turn_size.jobs, reservation.demand, window):
                 if reservation.jobs_ahead + max_jobs > window:
                     break
                 reservation.granted_ahead += max_jobs
@@ -342,6 +343,11 @@ class Scheduler:
             self._stop_withholding(turn)
         self._resuming.add(turn.level, turn)
 
+    def record_wait(self, turn: Turn) -> None:
+        """Record that a job in the event loop has begun to wait."""
+        self._packed_turns.pop(turn, None)
+        self._turn_size.record_wait()
+
     def finish(self, turn: Turn, completed: int, now: float) -> None:
         """Free the slot of a turn that has run ``completed`` jobs."""
         if turn.is_suspended:
@@ -349,8 +355,12 @@ class Scheduler:
         else:
             self._used_slots -= 1
 
-        self._turn_deadlines.pop(turn, None)
+        self._packed_turns.pop(turn, None)
         self._last_progress = now
+        self._turn_deadlines.pop(turn, None)
+        for queued in self._packed_turns:  # They could not run during this turn.
+            if self._turn_deadlines.pop(queued, None) is not None:
+                self._turn_deadlines[queued] = now + MAX_TURN_SECONDS
 
         # Submitters that arrived during the turn go before the ones that it served.
         for lane in turn.lanes:
@@ -363,8 +373,7 @@ class Scheduler:
         if not turn.is_cut_short or run_time > self._run_time.value:
             self._run_time.add(run_time)
         if self._batch == 1:
-            jobs_per_target_turn = int(TARGET_TURN_SECONDS / run_time)
-            self._turn_size = max(1, min(jobs_per_target_turn, 2 * self._turn_size, MAX_TURN_JOBS))
+            self._turn_size.record_turn(turn, completed, run_time, self._used_slots + 1)
 
     # -- decisions --------------------------------------------------------------------------------
 
@@ -376,7 +385,7 @@ class Scheduler:
         while self._resuming and (turn := self._resuming.peek(self._has_slot_for)) is not None:
             self._resume_now(turn)
 
-        while self._queue and self._used_slots < self._slots:
+        while self._queue and self._can_open_turn():
             item = self._choose(now)
             if item is None:
                 break
@@ -397,6 +406,11 @@ class Scheduler:
             _earliest(self._stalled_nodes),
             self._paused_until(now) or math.inf,
         )
+
+    def _can_open_turn(self) -> bool:
+        if self._turn_size.is_serial and sum(self._packed_turns.values()) >= self.capacity:
+            return False
+        return self._used_slots < self._slots
 
     def _choose(self, now: float, level: Level | None = None) -> Reservation | JobRequest | None:
         """Return what gets the next free slot, or joins a turn at ``level``."""
@@ -441,7 +455,7 @@ class Scheduler:
 
     def _open_turn(self, first: Reservation | JobRequest, now: float) -> None:
         """Occupy a slot with a new turn, and assign queued jobs or grants to that turn."""
-        turn = Turn(first.lane.level)
+        turn = Turn(first.lane.level, is_packed=self._turn_size.is_serial)
         if self._backpressure is not None and turn.level is Level.TOP:
             self._backpressure.record_progress(now)
 
@@ -458,6 +472,9 @@ class Scheduler:
             self._queue.rotate(item.lane)
             item = self._choose(now, turn.level) if vacancies > 0 else None
 
+        size = len(turn.requests) + sum(grant.max_jobs for grant in turn.grants)
+        if turn.is_packed and size > 1:
+            self._packed_turns[turn] = size
         self._used_slots += 1
         if turn.grants:
             turn.granted_at = now
@@ -469,7 +486,7 @@ class Scheduler:
         """Move a queued job to a turn. Short jobs that were sent ahead share their turn."""
         requests = [first]
         if first.sent_ahead_for is not None:
-            requests = list(itertools.islice(first.sent_ahead_for.sent_ahead, self._turn_size))
+            requests = list(itertools.islice(first.sent_ahead_for.sent_ahead, self._turn_size.jobs))
 
         for request in requests:
             self._dequeue(request)
@@ -480,10 +497,12 @@ class Scheduler:
         """Allow a submitter to send jobs for a turn, and return how many it may send."""
         if self._batch > 1:
             max_jobs = min(vacancies, reservation.demand)
+        elif turn.is_packed:
+            max_jobs = min(self._turn_size.jobs, reservation.demand)
         else:
             # Spread the jobs over the free slots, so that none waits while a slot is idle.
             free_slots = self._slots - self._used_slots
-            max_jobs = min(self._turn_size, math.ceil(reservation.demand / free_slots))
+            max_jobs = min(self._turn_size.jobs, math.ceil(reservation.demand / free_slots))
 
         grant = Grant(next(self._grant_numbers), max_jobs, reservation, turn)
         turn.grants.add(grant)
@@ -503,6 +522,7 @@ class Scheduler:
         for turn in self._ready:
             turn.requests = [request for request in turn.requests if not request.is_cancelled]
             if not turn.requests:
+                self._packed_turns.pop(turn, None)
                 self._used_slots -= 1
                 continue
 

@@ -126,6 +126,7 @@ class RunningTurn:
         listener.count_running(len(self._calls[0].requests))
         prepared = [self._prepare(call, context) for call in self._calls]
         self._submission = executor.submit_serial(prepared, self._on_done)
+        self._submission.on_wait = self._on_wait
 
     def _prepare(self, call: _FunctionCall, base: Context) -> tuple[tuple[Any], Context]:
         context = base.copy()
@@ -149,11 +150,17 @@ class RunningTurn:
         self._defers_results = False
 
         kept_call_count = self._submission.withdraw()
+        self._turn.has_given_back |= kept_call_count < len(self._calls)
         self._listener.refuse(
             [request for call in self._calls[kept_call_count:] for request in call.requests]
         )
         del self._calls[kept_call_count:]
         self._listener.wake()
+
+    def _on_wait(self) -> None:
+        self._scheduler.record_wait(self._turn)
+        if self._turn.is_packed:  # Its other jobs can overlap with this one in other slots.
+            self.shorten()
 
     def _on_done(self, index: int, result: Any) -> None:
         call = self._calls[index]
@@ -179,6 +186,8 @@ class RunningTurn:
 
     def _end(self) -> None:
         self._slot_waiters.unpark_all()
+        self._turn.is_serial = self._submission.is_serial
+        self._turn.seconds_per_job = self._submission.seconds_per_call
 
         # These are reference cycles, which would keep large arguments until the next collection.
         for call in self._calls:
