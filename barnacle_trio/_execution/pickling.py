@@ -7,8 +7,9 @@ a best-effort basis, because many exceptions cannot be pickled.
 from __future__ import annotations
 
 import pickle  # noqa: TID251 - only for this program and its own processes
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from .failure import Failure, Frame, extract_frames
@@ -19,11 +20,16 @@ _MAX_COPIED_EXCEPTIONS = 100  # Of the causes and contexts of one exception.
 
 def dumps(value: object) -> bytes:
     """Pickle a value in the same way as trio-parallel."""
+    return _find_dumps()(value)
+
+
+@cache  # A failing import is slow.
+def _find_dumps() -> Callable[[object], bytes]:
     try:
         from cloudpickle import dumps
     except ImportError:
-        dumps = pickle.dumps
-    return bytes(dumps(value))
+        return pickle.dumps
+    return dumps  # type: ignore[no-any-return]
 
 
 def picklable_or_repr(value: object) -> object:

@@ -19,12 +19,13 @@ from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.user_code import Contained, log_cleanup_error
 from . import worker_main
 from .containment import call_contained
-from .executor import Encoder, Executor
+from .executor import CallSpec, Encoder, Executor, Submission
 from .failure import Failure
 from .item_buffer import ItemBuffer
 from .limit import CapacityLimit
-from .pickling import PickledFailure, dumps
+from .pickling import dumps
 from .process_pool import ProcessPool, WorkerProcess
+from .process_submission import ProcessSubmission, complete
 from .shared_tasks import SharedTasks
 
 STOP_TIMEOUT = 1.0  # Seconds for a generator to reach its next yield, before its process is killed.
@@ -141,18 +142,16 @@ def _look_up(module: str, name: str) -> Any:
 
 
 async def _call(
-    pool: ProcessPool, name: str, function: Callable[..., Any], args: Sequence[Any]
+    pool: ProcessPool,
+    name: str,
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    encode: Encoder | None = None,
 ) -> Any:
     """Call a function in a worker. Return its result or a `Failure`; raise if the worker dies."""
-    holder = object()
-    await pool.call_limit.acquire(holder, name)
-    try:
-        async with pool.borrow(function) as worker:
-            result = await worker.call(worker_main.call, function, args)
-    finally:
-        pool.call_limit.release(holder)
-
-    return result.unpickle() if type(result) is PickledFailure else result
+    async with pool.borrow_for_call(name, function) as worker:
+        result = await worker.call(worker_main.call, function, args)
+    return complete(result, encode)
 
 
 class ProcessExecutor(Executor):
@@ -172,13 +171,15 @@ class ProcessExecutor(Executor):
         self._active_streams: CapacityLimit | None = None
 
     def run_inline(self, args: Sequence[Any]) -> Coroutine[Any, Any, Any]:
-        return call_contained(self.name, self._call, (args,))
+        call_args = (self._pool, self.name, self._function, args, self.encode)
+        return call_contained(self.name, _call, call_args)
 
-    async def _call(self, args: Sequence[Any]) -> Any:
-        result = await _call(self._pool, self.name, self._function, args)
-        if self.encode is None or type(result) is Failure:
-            return result
-        return self.encode(result)
+    def submit_serial(
+        self, calls: Sequence[CallSpec], on_done: Callable[[int, Any], object]
+    ) -> Submission:
+        submission = ProcessSubmission(self, calls, on_done, self._pool, self._function)
+        submission.schedule_next()
+        return submission
 
     async def iterate(self, args: Sequence[Any], buffer: ItemBuffer) -> Failure | None:
         failure: Failure | None = await call_contained(self.name, self._produce, (args, buffer))

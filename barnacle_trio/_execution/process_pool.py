@@ -11,14 +11,17 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import outcome
 import trio
 
+from barnacle_trio._platform.files import open_memory_file
 from barnacle_trio._platform.processes import usable_cores
 from . import worker_main
 from .django_advice import add_django_advice
+from .journal import Journal
 from .limit import CapacityLimit
 from .log_forwarding import LogReceiver, open_log_receiver
 
@@ -45,6 +48,7 @@ class WorkerProcess:
 
     def __init__(self, context: WorkerContext) -> None:
         self.lifetime = trio.CancelScope()  # The process exits when this is cancelled.
+        self.journal: Journal | None = None  # Without one, the process gets only single calls.
         self._context = context
 
     @property
@@ -65,6 +69,18 @@ class WorkerProcess:
         except Exception as error:  # For example, the function's module cannot be imported.
             add_django_advice(error)
             raise
+
+    async def share_journal(self) -> None:
+        """Create `journal`, if the system lets both processes open a file in memory."""
+        opened = open_memory_file("barnacle-journal")
+        if opened is None:
+            return
+
+        file, own_path = opened
+        with file, suppress(OSError):
+            path = Path(own_path)  # Its directory is a link to that of the process which reads it.
+            await self.call(worker_main.open_journal, str(path.parent.resolve() / path.name))
+            self.journal = Journal(own_path)
 
 
 class ProcessPool:
@@ -116,11 +132,25 @@ class ProcessPool:
         finally:
             self._release(worker)
 
+    @asynccontextmanager
+    async def borrow_for_call(
+        self, name: str, function: Callable[..., Any]
+    ) -> AsyncIterator[WorkerProcess]:
+        """Like `borrow`, within `call_limit`. ``name`` is the function's name, for logs."""
+        holder = object()
+        await self.call_limit.acquire(holder, name)
+        try:
+            async with self.borrow(function) as worker:
+                yield worker
+        finally:
+            self.call_limit.release(holder)
+
     async def _acquire(self, function: Callable[..., Any]) -> WorkerProcess:
         if self._is_open is None:
             self._is_open = trio.Event()
             self._start_soon(self._run, self._is_open)
-        await self._is_open.wait()
+        if not self._is_open.is_set():
+            await self._is_open.wait()
         if self._is_closed:
             raise trio.ClosedResourceError("this node was closed")
 
@@ -229,6 +259,7 @@ class ProcessPool:
                 if error.args[-1].exitcode != -signal.SIGTERM:
                     raise
 
+        await worker.share_journal()
         await worker.call(worker_main.preload, function, self._logs.interrupted)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import multiprocessing
 import os
+import pickle  # noqa: TID251 - only for this program and its own processes
 import signal
 import socket
 import sys
@@ -18,6 +19,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from logging.handlers import SocketHandler
 from operator import attrgetter
+from time import perf_counter
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
@@ -25,7 +27,8 @@ from barnacle_trio._platform.processes import after_fork_in_child, keep_pipes_fr
 from barnacle_trio._util.task_context import detach_decimal_context
 from .django_advice import add_django_advice
 from .item_buffer import ITEM_OVERHEAD_BYTES, MAX_BUFFER_BYTES, check_yields_items
-from .pickling import PickledFailure, picklable_or_repr
+from .journal import Journal
+from .pickling import PickledFailure, dumps, picklable_or_repr
 
 # The logger name of special log records, which tell the parent process which module a worker is
 # importing. An empty message means that the import has ended.
@@ -191,6 +194,48 @@ def call(function: Callable[..., Any], args: Sequence[Any]) -> Any:
     except BaseException as error:  # noqa: ASYNC103 - it fails only this call
         add_django_advice(error)
         return PickledFailure.capture(error)  # noqa: ASYNC104 - see above
+
+
+class TimedResult(NamedTuple):
+    """What `call` has returned for the last of some calls, and the time that all of them took."""
+
+    result: Any
+    calls: int
+    seconds: float
+
+
+_journal: list[Journal] = []  # Holds at most one element.
+
+
+def open_journal(path: str) -> None:
+    """Prepare this process for `call_series`."""
+    _journal[:] = [Journal(path)]
+
+
+def call_timed(function: Callable[..., Any], args: Sequence[Any]) -> TimedResult:
+    """Like `call`, and measure the time."""
+    start = perf_counter()
+    return TimedResult(call(function, args), 1, perf_counter() - start)
+
+
+def call_series(function: Callable[..., Any], pickled_calls: bytes) -> TimedResult:
+    """Make calls until the series is stopped. The results before the last go to the journal."""
+    calls = pickle.loads(pickled_calls)  # noqa: S301 - from the parent
+    start = perf_counter()
+    for count, args in enumerate(calls, 1):
+        result = call(function, args)
+        if count == len(calls) or not _record(result):
+            break
+    return TimedResult(result, count, perf_counter() - start)
+
+
+def _record(result: Any) -> bool:
+    """Add a result to the journal, and return whether the next call may start."""
+    try:
+        # There is no journal if this process has replaced one that died.
+        return bool(_journal) and _journal[0].append(dumps(result))
+    except Exception:  # The result is returned in the usual way, or fails its call there.
+        return False
 
 
 def identity(function: Callable[..., Any]) -> Callable[..., Any]:

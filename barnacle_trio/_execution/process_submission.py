@@ -1,0 +1,137 @@
+"""Sends short calls to a worker process together, although each can still fail by itself."""
+
+from __future__ import annotations
+
+import pickle  # noqa: TID251 - only for this program and its own processes
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+import trio
+
+from . import worker_main
+from .containment import call_contained
+from .executor import CallSpec, Encoder, Executor, Submission
+from .failure import Failure, sole_exception
+from .journal import Journal
+from .pickling import PickledFailure, dumps
+from .process_pool import ProcessPool, WorkerProcess
+
+# Seconds after which a series is stopped, so that its results do not wait for a slow call.
+MAX_SERIES_SECONDS = 0.02
+
+
+class _Series:
+    """Consecutive calls that a worker process is running. ``first`` is the index of the first."""
+
+    def __init__(self, journal: Journal, first: int) -> None:
+        journal.reset()
+        self._journal = journal
+        self._last = first
+        self.is_stopped = trio.Event()
+        self.results: deque[bytes] = deque()  # Of the calls before the last, until delivered.
+
+    def stop(self) -> int:
+        """Keep further calls from starting. Return the index of the only one that may still run."""
+        if not self.is_stopped.is_set():
+            self.is_stopped.set()
+            self.results.extend(self._journal.stop())
+            self._last += len(self.results)
+        return self._last
+
+
+class ProcessSubmission(Submission):
+    """Submitted calls that go to worker processes in series; see `journal.py`.
+
+    A cancellation or the death of the process ends a series. The calls that have not started then
+    form the next one.
+    """
+
+    def __init__(
+        self,
+        executor: Executor,
+        calls: Sequence[CallSpec],
+        on_done: Callable[[int, Any], object],
+        pool: ProcessPool,
+        function: Callable[..., Any],
+    ) -> None:
+        super().__init__(executor, calls, on_done)
+        self.is_serial = False
+        self._pool = pool
+        self._function = function
+        self._series: _Series | None = None
+
+    def _settle_current_call(self) -> int:
+        return self._index if self._series is None else self._series.stop()
+
+    def _make_coroutine(self) -> Coroutine[Any, Any, Any] | None:
+        if self._index in self._cancelled:
+            return None
+        return call_contained(self._executor.name, self._run)
+
+    async def _run(self) -> Any:
+        """Run one or more calls. Return the result of the last, and deliver the others."""
+        async with self._pool.borrow_for_call(self._executor.name, self._function) as worker:
+            reply = await self._run_series(worker)
+            if reply is None:
+                args, _context = self._calls[self._index]
+                reply = await worker.call(worker_main.call_timed, self._function, args)
+                self._record_time(reply.seconds)
+        return complete(reply.result, self._executor.encode)
+
+    async def _run_series(self, worker: WorkerProcess) -> worker_main.TimedResult | None:
+        """Run calls together, if possible. Return None if the current call has not started."""
+        first = self._index
+        if worker.journal is None or (arguments := self._pickle_series()) is None:
+            return None
+
+        series = self._series = _Series(worker.journal, first)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._deliver_once_stopped, series)
+                reply: worker_main.TimedResult = await worker.call(
+                    worker_main.call_series, self._function, arguments
+                )
+                series.stop()
+        except BaseExceptionGroup as group:
+            error = sole_exception(group)
+            raise error from error.__cause__
+        finally:
+            self._stop_and_deliver(series)
+            self._series = None
+
+        self._record_time(reply.seconds, reply.calls)
+        # The process may have recorded its last result, and seen only then that it has to stop.
+        return reply if self._index < first + reply.calls else None
+
+    def _pickle_series(self) -> bytes | None:
+        """Return the arguments up to the next cancelled call, or None if they form no series."""
+        end = min((i for i in self._cancelled if i >= self._index), default=len(self._calls))
+        if end - self._index < 2:
+            return None
+        try:
+            return dumps([args for args, _context in self._calls[self._index : end]])
+        except Exception:  # This must fail only the call whose argument causes it.
+            return None
+
+    async def _deliver_once_stopped(self, series: _Series) -> None:
+        with trio.move_on_after(MAX_SERIES_SECONDS):
+            await series.is_stopped.wait()
+        self._stop_and_deliver(series)
+
+    def _stop_and_deliver(self, series: _Series) -> None:
+        series.stop()
+        while series.results:
+            try:
+                result = pickle.loads(series.results.popleft())  # noqa: S301 - our own process
+                result = complete(result, self._executor.encode)
+            except Exception as error:
+                result = Failure.capture(error)
+            self._deliver(result)
+
+
+def complete(result: Any, encode: Encoder | None) -> Any:
+    """Convert what a worker process has returned for a call to the executor's result."""
+    if type(result) is PickledFailure:
+        return result.unpickle()
+    return result if encode is None else encode(result)
