@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager
-from contextvars import Context
+from time import perf_counter
 from typing import Any, TypeVar
 
 import trio
@@ -20,6 +20,8 @@ from .shared_tasks import SharedTasks
 
 T = TypeVar("T")
 
+TASK_SECONDS = 0.00008  # About what the loop spends on starting and ending a task.
+
 
 class AsyncioExecutor(Executor):
     """Runs an async function or an async generator in a task of an asyncio loop."""
@@ -33,33 +35,28 @@ class AsyncioExecutor(Executor):
         encode: Encoder | None,
     ) -> None:
         super().__init__(name, tasks, encode)
-        self._loop = loop
+        self.loop = loop
         self._function = function
 
     def run_inline(self, args: Sequence[Any]) -> Coroutine[Any, Any, Any]:
-        return call_contained(self.name, run_in_asyncio, (self._loop, self.name, self._call, args))
+        return call_contained(self.name, run_in_asyncio, (self.loop, self.name, self.call, args))
 
     def submit_serial(
         self, calls: Sequence[CallSpec], on_done: Callable[[int, Any], object]
     ) -> Submission:
-        if not _is_current_loop(self._loop):  # Each call then fails, and says why.
+        if not _is_current_loop(self.loop):  # Each call then fails, and says why.
             return super().submit_serial(calls, on_done)
 
         submission = _AsyncioSubmission(self, calls, on_done)
         submission.schedule_next()
         return submission
 
-    def start_task(self, args: Sequence[Any], context: Context) -> asyncio.Task[Any]:
-        """Start one call. The loop's task factory is not used, as in `open_asyncio_task`."""
-        coroutine = _keep_loop_running(self._call, (args,))
-        return asyncio.Task(coroutine, loop=self._loop, context=context)
-
     async def iterate(self, args: Sequence[Any], buffer: ItemBuffer) -> Failure | None:
-        task_args = (self._loop, self.name, self._produce, args, buffer)
+        task_args = (self.loop, self.name, self._produce, args, buffer)
         failure: Failure | None = await call_contained(self.name, run_in_asyncio, task_args)
         return failure
 
-    async def _call(self, args: Sequence[Any]) -> Any:
+    async def call(self, args: Sequence[Any]) -> Any:
         _track_current_task()
         result = await self._function(*args)
         return result if self.encode is None else self.encode(result)
@@ -87,10 +84,23 @@ class _AsyncioSubmission(Submission):
         if self._index == len(self._calls):
             return
 
-        self._task = self._executor.start_task(*self._calls[self._index])
+        # The loop's task factory is not used, as in `open_asyncio_task`.
+        args, context = self._calls[self._index]
+        self._task = asyncio.Task(self._run(args), loop=self._executor.loop, context=context)
         self._task.add_done_callback(self._on_task_done)
         if self._index in self._cancelled:
             self._task.cancel("the call was cancelled")
+
+    async def _run(self, args: Sequence[Any]) -> Any:
+        # The loop only gets to this callback if the function waits.
+        wait_detector = self._executor.loop.call_soon(self._record_wait)
+        start = perf_counter()
+        try:
+            return await _keep_loop_running(self._executor.call, (args,))
+        finally:
+            wait_detector.cancel()
+            if self.is_serial:
+                self._record_time(perf_counter() - start + TASK_SECONDS)
 
     def _cancel(self, index: int) -> None:
         # A second cancellation would interrupt the function's cleanup.
