@@ -9,10 +9,9 @@ import trio
 
 from tests.support.ports import free_port
 
-DEFAULT_BENCHMARKS = ("start", "dial", "mesh", "heal", "messages", "calls")
+DEFAULT_BENCHMARKS = ("dial", "mesh", "heal", "messages", "calls")
 LONG_BENCHMARKS = (
     "absence",
-    "blocking",
     "crowd",
     "functions",
     "jobs",
@@ -23,7 +22,6 @@ LONG_BENCHMARKS = (
     "starved",
     "streams",
     "utilization",
-    "values",
 )
 """These run only when they are named."""
 ENTRY_POINTS = {

@@ -1,0 +1,148 @@
+"""barnacle-trio: the remote functions, their workers, and the three kinds of client."""
+
+import asyncio
+import platform
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import trio
+
+import barnacle_trio
+from barnacle_trio import aio, blocking, local_epmd, remote
+from barnacle_trio.etf._speed import COMPILED
+from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
+from tests.benchmarks.compare.programs import COOKIE, HOST, START_TIMEOUT
+from tests.benchmarks.compare.values import ORDER, Model, Order, Row, discount, orders
+
+OPTIONS = {"cookie": COOKIE, "max_message": 256 << 20}
+
+
+@remote
+def plain(order: Order) -> Order:
+    return discount(order)
+
+
+@remote
+async def coroutine(order: Order) -> Order:
+    return discount(order)
+
+
+@remote(in_process=True)
+def process(order: Order) -> Order:
+    return discount(order)
+
+
+@remote
+def rows(value: list[Row]) -> list[Row]:
+    return value
+
+
+@remote
+def models(value: list[Model]) -> list[Model]:
+    return value
+
+
+@remote
+def array(value: np.ndarray) -> np.ndarray:
+    return value
+
+
+@remote
+def plain_items(count: int) -> Iterator[Order]:
+    yield from orders(count)
+
+
+@remote
+async def coroutine_items(count: int) -> AsyncIterator[Order]:
+    for order in orders(count):
+        yield order
+
+
+FUNCTIONS = {
+    function.__name__: function for function in (plain, coroutine, process, rows, models, array)
+}
+STREAMS = {"plain": plain_items, "coroutine": coroutine_items}
+
+
+class AsyncioClient(AsyncClient):
+    api = aio
+
+    async def main(self):
+        async with (
+            self.api.open_node(f"caller@{HOST}", **OPTIONS) as self.node,
+            self.api.open_barnacle(local_epmd(), self.node, poll_interval=2),
+        ):
+            await self.node.run(plain, ORDER)
+            await self.obey()
+
+    def caller(self, function):
+        return partial(self.node.run, FUNCTIONS[function])
+
+    async def many(self, function, arguments):
+        async with self.node.run_many(FUNCTIONS[function], arguments) as done:
+            return [job.result.cents async for job in done]
+
+    async def items(self, function, count):
+        async with self.node.stream(STREAMS[function], count) as items:
+            return [order.cents async for order in items]
+
+
+class TrioClient(AsyncioClient):
+    api = barnacle_trio
+    run_in_thread = staticmethod(trio.to_thread.run_sync)
+
+    async def run_concurrently(self, function, count):
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(function)
+
+
+class Client(BlockingClient):
+    def __init__(self, client):
+        self.client = client
+
+    def caller(self, function):
+        return partial(self.client.run, FUNCTIONS[function])
+
+    def many(self, function, arguments):
+        with self.client.run_many(FUNCTIONS[function], arguments) as done:
+            for job in done:
+                yield job.result
+
+    def items(self, function, count):
+        with self.client.stream(STREAMS[function], count) as items:
+            yield from items
+
+
+async def serve(api):
+    async with api.open_node(f"worker@{HOST}", **OPTIONS) as node:
+        await node.serve(*FUNCTIONS.values(), *STREAMS.values())
+
+
+def trio_worker():
+    trio.run(serve, barnacle_trio)
+
+
+def asyncio_worker():
+    asyncio.run(serve(aio))
+
+
+def trio_client():
+    trio.run(TrioClient().main)
+
+
+def asyncio_client():
+    asyncio.run(AsyncioClient().main())
+
+
+def blocking_client():
+    client = blocking.Client(local_epmd(), connect_timeout=START_TIMEOUT, **OPTIONS)
+    client.run(plain, ORDER)
+    Client(client).obey()
+
+
+def print_version():
+    kind = "compiled" if COMPILED else "pure Python"
+    print(f"{Path(barnacle_trio.__file__).parent} ({kind}), Python {platform.python_version()}")

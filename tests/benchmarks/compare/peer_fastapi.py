@@ -1,0 +1,67 @@
+"""FastAPI, served by uvicorn with uvloop and httptools, and called with httpx."""
+
+import json
+
+import fastapi
+import httpx
+import pydantic
+import uvicorn
+from fastapi.responses import StreamingResponse
+
+from tests.benchmarks.compare.clients import BlockingClient
+from tests.benchmarks.compare.programs import HOST, wait_for_port
+from tests.benchmarks.compare.values import Model, Order, discount, orders
+
+PORT = 28003
+MODELS = pydantic.TypeAdapter(list[Model])
+
+app = fastapi.FastAPI()
+
+
+@app.post("/discount")
+async def post_discount(order: Order) -> Order:
+    return discount(order)
+
+
+@app.post("/models")
+async def post_models(value: list[Model]) -> list[Model]:
+    return value
+
+
+@app.get("/items")
+async def get_items(count: int):
+    async def lines():
+        for order in orders(count):
+            yield json.dumps(vars(order)) + "\n"
+
+    return StreamingResponse(lines())
+
+
+class Client(BlockingClient):
+    def __init__(self):
+        self.http = httpx.Client(base_url=f"http://{HOST}:{PORT}", timeout=120)
+
+    def caller(self, function):
+        return self.send_models if function == "models" else self.discount
+
+    def discount(self, order):
+        return Order(**self.http.post("/discount", json=vars(order)).json())
+
+    def send_models(self, value):
+        headers = {"content-type": "application/json"}
+        response = self.http.post("/models", content=MODELS.dump_json(value), headers=headers)
+        return MODELS.validate_json(response.content)
+
+    def items(self, _function, count):
+        with self.http.stream("GET", "/items", params={"count": count}) as response:
+            for line in response.iter_lines():
+                yield Order(**json.loads(line))
+
+
+def server():
+    uvicorn.run(app, host=HOST, port=PORT, log_level="error", timeout_keep_alive=600)
+
+
+def client():
+    wait_for_port(PORT)
+    Client().obey()
