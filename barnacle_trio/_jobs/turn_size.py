@@ -8,7 +8,7 @@ from .queue_items import Turn
 TARGET_TURN_SECONDS = 0.004
 MAX_TURN_JOBS = 200
 # What a job costs its worker besides the time of the function, in seconds.
-JOB_OVERHEAD_SECONDS = 0.00001
+JOB_OVERHEAD_SECONDS = 0.00002
 # A function counts as serial after this many jobs in a row have run without waiting.
 SERIAL_STREAK = 100
 
