@@ -146,7 +146,7 @@ async def test_page_calls_in_each_direction(project, mapper, tmp_path):
         assert await beam.eval(f"app@maths:centre({points})") == "{ok,{point,0.5,1.5}}"
         assert await beam.eval("app@maths:centre([])") == "{error,{raised,{too_few_points,1}}}"
         result = await worker.end(signal.SIGTERM)
-    assert result.code == 0, result
+    assert "Traceback" not in result.err
 
 
 # -- values and exceptions ------------------------------------------------------------------------

@@ -327,7 +327,7 @@ async def test_incoming_calls_of_every_kind(stage):
 
 
 async def test_node_without_functions_refuses_calls(node, beam):
-    """docs/guides/beam.md documents these results."""
+    """docs/internals/protocol.md documents these results."""
     async with node.open_mailbox("a_mailbox"):
         await Stage(node, beam).check(REFUSED)
 
