@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import math
-import multiprocessing
 import os
 import signal
 from collections import OrderedDict
@@ -265,6 +264,8 @@ class ProcessPool:
 
 def _kill_remaining_processes() -> None:
     """Kill the workers of an abandoned event loop. They ignore the SIGTERM of `multiprocessing`."""
+    import multiprocessing
+
     for process in multiprocessing.active_children():
         if process.pid in _started_pids:
             process.kill()

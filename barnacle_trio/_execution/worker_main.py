@@ -1,9 +1,11 @@
-"""The code that runs inside worker processes."""
+"""The code that runs inside worker processes.
+
+Every node imports this module, so `multiprocessing` is imported only where a worker needs it.
+"""
 
 from __future__ import annotations
 
 import logging
-import multiprocessing
 import os
 import pickle  # noqa: TID251 - only for this program and its own processes
 import signal
@@ -15,7 +17,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from logging.handlers import SocketHandler
 from operator import attrgetter
@@ -55,6 +56,8 @@ def initialize(
     initializers: Iterable[Callable[[], object]] = (),
 ) -> None:
     """Prepare a process for its first call. Its log records go to ``log_address``."""
+    import multiprocessing
+
     multiprocessing.current_process().daemon = False  # A daemon may not start processes.
 
     keep_pipes_from_children()
@@ -77,6 +80,8 @@ def ignore_sigterm() -> int:
 
 
 def _exit_with_program() -> None:
+    import multiprocessing
+
     program = multiprocessing.parent_process()
     if program is not None:
         program.join()
@@ -138,8 +143,8 @@ class _ForwardingHandler(SocketHandler):
             return super().makePickle(logging.makeLogRecord(safe_fields))
 
 
-class _ImportReporter(MetaPathFinder):
-    """Tells the parent process which module this worker process is importing.
+class _ImportReporter:
+    """An import hook that tells the parent process which module this worker is importing.
 
     If the process is killed meanwhile, later processes import that module before their first call.
     Otherwise, a function could never use a module whose import takes longer than its callers wait.

@@ -62,6 +62,11 @@ def test_strategies_load_separately():
     ]
 
 
+def test_node_loads_no_libraries_for_worker_processes():
+    program = "from barnacle_trio import open_node"
+    assert loaded_modules(program, "multiprocessing", "trio_parallel") == []
+
+
 NODE_PROGRAM = """
 import sys, trio
 from barnacle_trio import open_node
