@@ -288,9 +288,8 @@ def _apply_limits(functions: Iterable[Function], limits: dict[str, int]) -> list
 def _configure_logging(verbosity: int, *, expects_peers: bool) -> None:
     """Log to standard error, with tracebacks, unless the user's module has set up logging."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    if (
-        not expects_peers
-    ):  # A single worker is normal, because hidden callers do not count as peers.
+    # A single worker is normal, because hidden callers do not count as peers.
+    if not expects_peers:
         logging.getLogger("barnacle_trio.barnacle").addFilter(
             lambda record: getattr(record, "barnacle.event", None) != "alone"
         )

@@ -1,0 +1,145 @@
+"""How many messages and round trips calls take, in a network with a delay and in virtual time."""
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import repeat
+
+import pytest
+import trio
+
+from barnacle_trio import ProcessDown, remote
+from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
+from barnacle_trio._node.node import runtime_of
+from tests.lab.calls.network import Network
+from tests.remote.shop import CALLER, read, tokens
+
+ROUND_TRIP = 0.02
+RUN_TIME = 0.005
+
+
+@remote
+async def size(data: bytes) -> int:
+    return len(data)
+
+
+@remote(max_concurrent=1)
+async def work(seconds: float) -> float:
+    await trio.sleep(seconds)
+    return seconds
+
+
+@asynccontextmanager
+async def open_distant(*functions, workers=1):
+    """Yield a caller and its workers, `ROUND_TRIP` away."""
+    network = Network(ROUND_TRIP / 2)
+    async with AsyncExitStack() as stack:
+        names = [CALLER, *(f"w{number}@h" for number in range(workers))]
+        nodes = [await stack.enter_async_context(network.open_node(name)) for name in names]
+        async with trio.open_nursery() as nursery:
+            for node in nodes[1:]:
+                await nursery.start(node.serve, *functions)
+                await nodes[0].connect(node.name)
+            yield nodes
+            nursery.cancel_scope.cancel()
+
+
+async def measure(caller, call, *args):
+    """Return the messages and the round trips of a call that is not the first."""
+
+    def count_messages():
+        return sum(peer.sent_messages + peer.received_messages for peer in runtime_of(caller).peers)
+
+    await call(*args)
+    samples = []
+    for _ in range(5):  # Some of them include the nodes' probes.
+        await trio.sleep(5 * ROUND_TRIP)
+        messages, start = count_messages(), trio.current_time()
+        await call(*args)
+        round_trips = round((trio.current_time() - start) / ROUND_TRIP, 1)
+        await trio.sleep(5 * ROUND_TRIP)
+        samples.append((count_messages() - messages, round_trips))
+    return sorted(samples)[2]
+
+
+@pytest.mark.parametrize("workers", [1, 20])
+@pytest.mark.parametrize("length", [10, 2000, 64 * 1024])
+async def test_call_takes_one_round_trip(autojump_clock, workers, length):
+    function = size.options(timeout=5)
+    async with open_distant(size, workers=workers) as (caller, *_):
+        assert await measure(caller, caller.run, function, bytes(length)) == (2, 1)
+
+
+async def test_messages_of_a_stream_do_not_grow_with_the_workers(autojump_clock):
+    costs = []
+    for workers in (1, 20):
+        async with open_distant(tokens, workers=workers) as (caller, *_):
+            costs.append(await measure(caller, read, caller, tokens, "one"))
+    assert costs[1] == costs[0]
+
+
+async def busy_fraction(caller, function, seconds, slots=1):
+    """Run many calls, and return the fraction of the time for which the slots ran them."""
+    finished_at = []
+    async with caller.run_many(function, repeat(seconds, 400 * slots)) as done:
+        async for job in done:
+            assert job.result == seconds
+            finished_at.append(trio.current_time())
+
+    later = finished_at[len(finished_at) // 2 :]
+    return (len(later) - 1) * seconds / slots / (later[-1] - later[0])
+
+
+@pytest.mark.parametrize(
+    ("seconds", "slots"), [(RUN_TIME, 1), (0.001, 1), (0.05, 1), (RUN_TIME, 3)]
+)
+async def test_run_many_keeps_a_distant_worker_busy(autojump_clock, seconds, slots):
+    served = work.implement(work.implementation, max_concurrent=slots)
+    async with open_distant(served) as (caller, _):
+        assert await busy_fraction(caller, work, seconds, slots) > 0.95
+
+
+async def test_calls_with_a_short_timeout_are_not_sent_ahead(autojump_clock):
+    async with open_distant(work) as (caller, _):
+        fraction = await busy_fraction(caller, work.options(timeout=1), RUN_TIME)
+        assert fraction == pytest.approx(RUN_TIME / (RUN_TIME + ROUND_TRIP))
+
+
+async def test_calls_that_are_sent_ahead_keep_their_order(autojump_clock):
+    arguments = [RUN_TIME + number * 1e-9 for number in range(200)]
+    async with open_distant(work) as (caller, _), caller.run_many(work, arguments) as done:
+        assert [job.result async for job in done] == arguments
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_single_call_takes_its_turn_beside_run_many(autojump_clock, is_local):
+    async with open_distant(work) as (caller, worker), trio.open_nursery() as nursery:
+        nursery.start_soon(busy_fraction, caller, work, RUN_TIME)
+        await trio.sleep(0.5)
+        with trio.fail_after(6 * ROUND_TRIP):
+            await (worker if is_local else caller).run(work, 0)
+
+
+async def test_long_call_does_not_hold_up_those_that_were_sent_ahead(autojump_clock):
+    arguments = [RUN_TIME] * 100 + [60] + [RUN_TIME] * 20
+    async with (
+        open_distant(work, workers=2) as (caller, *_),
+        caller.run_many(work, arguments) as done,
+    ):
+        with trio.fail_after(1 + AHEAD_TIMEOUT):
+            assert [(await done.receive()).result for _ in range(120)] == [RUN_TIME] * 120
+
+
+@pytest.mark.parametrize(("fault", "losses"), [("drain", range(1)), ("disconnect", range(2, 12))])
+async def test_calls_that_were_sent_ahead_are_lost_only_with_their_worker(
+    autojump_clock, fault, losses
+):
+    async def interrupt():
+        await trio.sleep(0.5)
+        await (worker.drain() if fault == "drain" else worker.disconnect(CALLER))
+
+    async with open_distant(work, workers=2) as (caller, worker, _), trio.open_nursery() as nursery:
+        nursery.start_soon(interrupt)
+        async with caller.run_many(work, repeat(RUN_TIME, 400)) as done:
+            errors = [job._error async for job in done if job._error is not None]
+
+    assert len(errors) in losses
+    assert all(isinstance(error, ProcessDown) for error in errors)
