@@ -62,6 +62,12 @@ def _could_start(world: World, call: Call, machine: Machine) -> bool:
     return not (is_standby or is_paused or ledger.faults_since(ledger.now) - {"drain"})
 
 
+def find_objects() -> list:
+    """Return the live instances of the package's classes."""
+    gc.collect()
+    return [item for item in gc.get_objects() if type(item).__module__.startswith("barnacle")]
+
+
 def check_leaks(world: World) -> None:
     """Check that nothing is left of the calls, all of which have ended."""
     ledger = world.ledger
@@ -77,8 +83,7 @@ def check_leaks(world: World) -> None:
         if busy or len(processes.work):
             ledger.violate("leaked_count", f"{machine}: {busy}, {len(processes.work)} active calls")
 
-    gc.collect()
-    objects = [item for item in gc.get_objects() if type(item).__module__.startswith("barnacle")]
+    objects = [item for item in find_objects() if id(item) not in world.earlier_objects]
     if (
         not ledger.faults or world.plan.profile == "network"
     ):  # The ledger keeps replaced nodes alive.

@@ -93,7 +93,6 @@ def report(seed: int, *, profile="", threads=False, trace=False, shrink=False) -
     lines = []
     if shrink and ledger.violations:
         kind = next(iter(ledger.violations))
-        del ledger  # Its nodes would count as leaks of the next run.
         plan, schedule = shrink_plan(plan, kind)
         ledger = simulate(plan, schedule)
         trace = True

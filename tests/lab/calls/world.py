@@ -26,6 +26,8 @@ class World:
         self.ledger = Ledger(plan, self.clock)
         self.network = Network(plan.latency)
         self.machines: dict[str, Machine] = {}
+        # What an earlier run in this process has left behind is not a leak of this one.
+        self.earlier_objects = set(map(id, audits.find_objects()))
 
     def run(self) -> Ledger:
         logging.getLogger("barnacle_trio").handlers = [ErrorLogGuard(self.ledger)]
