@@ -22,6 +22,9 @@ from .routing import Prober, Routing
 # must be sent again if the worker returns it.
 MAX_JOB_OFFER_BYTES = 1024
 MAX_CALL_OFFER_BYTES = 65 * 1024
+# From this many waiting jobs, a worker that takes several in one turn gets no offers. Its grants
+# cost a round trip, but far fewer messages.
+MIN_JOBS_TO_SHARE_TURNS = 10
 # Seconds for which a retried job waits for a different worker before it may go to the same one.
 OTHER_WORKER_TIMEOUT = 0.05
 # Seconds for which a worker gets no jobs after it refused a gen_server call.
@@ -341,7 +344,7 @@ class Dispatcher:
         # if all workers are silent.
         responsive = [worker for worker in available if not self._routing.is_silent(worker)]
         usable = responsive or [worker for worker in available if not worker.has_queue]
-        candidates = [worker for worker in usable if self._seems_free(worker)]
+        candidates = [worker for worker in usable if self._takes_offers(worker)]
         if len(candidates) > 1:
             random.shuffle(candidates)  # Otherwise all submitters would prefer the same worker.
 
@@ -361,14 +364,16 @@ class Dispatcher:
 
             self._begin_attempt(job, worker, now)
             self._output.send_jobs(worker, None, [job])
-            if not self._seems_free(worker):
+            if not self._takes_offers(worker):
                 candidates.remove(worker)
 
     def _may_offer(self, job: PendingJob) -> bool:
         return not job.needs_grant and len(job.payload) <= self._max_offer_bytes
 
-    def _seems_free(self, worker: WorkerLink) -> bool:
+    def _takes_offers(self, worker: WorkerLink) -> bool:
         if worker.has_queue:
+            if self.waiting >= MIN_JOBS_TO_SHARE_TURNS and worker.capacity > worker.slots:
+                return False
             return not worker.reserved and len(worker.attempts) < worker.slots
         if self._is_nested:
             return True  # The worker's current jobs may all be waiting for the next one.

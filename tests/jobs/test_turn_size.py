@@ -56,7 +56,7 @@ async def test_calls_that_never_wait_share_messages(autojump_clock, monkeypatch)
         await run_all(caller, [0] * 500)
         before = worker.status().node.sent_messages
         assert await run_all(caller, [0] * 3000) == [0] * 3000
-        assert worker.status().node.sent_messages - before < 200
+        assert worker.status().node.sent_messages - before < 75
 
 
 async def test_calls_overlap_as_soon_as_they_wait(autojump_clock):
