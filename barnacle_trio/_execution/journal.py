@@ -21,7 +21,7 @@ _STOP = b"\1"
 _LENGTH_BYTES = 4
 
 
-class Journal:
+class SeriesJournal:
     """One process's handle for the file at ``path``."""
 
     def __init__(self, path: str) -> None:

@@ -20,7 +20,7 @@ from barnacle_trio._platform.files import open_memory_file
 from barnacle_trio._platform.processes import usable_cores
 from . import worker_main
 from .django_advice import add_django_advice
-from .journal import Journal
+from .journal import SeriesJournal
 from .limit import CapacityLimit
 from .log_forwarding import LogReceiver, open_log_receiver
 
@@ -47,7 +47,9 @@ class WorkerProcess:
 
     def __init__(self, context: WorkerContext) -> None:
         self.lifetime = trio.CancelScope()  # The process exits when this is cancelled.
-        self.journal: Journal | None = None  # Without one, the process gets only single calls.
+        self.journal: SeriesJournal | None = (
+            None  # Without one, the process gets only single calls.
+        )
         self._context = context
 
     @property
@@ -79,7 +81,7 @@ class WorkerProcess:
         with file, suppress(OSError):
             path = Path(own_path)  # Its directory is a link to that of the process which reads it.
             await self.call(worker_main.open_journal, str(path.parent.resolve() / path.name))
-            self.journal = Journal(own_path)
+            self.journal = SeriesJournal(own_path)
 
 
 class ProcessPool:

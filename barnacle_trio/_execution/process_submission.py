@@ -13,7 +13,7 @@ from . import worker_main
 from .containment import call_contained
 from .executor import CallSpec, Encoder, Executor, Submission
 from .failure import Failure, sole_exception
-from .journal import Journal
+from .journal import SeriesJournal
 from .pickling import PickledFailure, dumps
 from .process_pool import ProcessPool, WorkerProcess
 
@@ -24,7 +24,7 @@ MAX_SERIES_SECONDS = 0.02
 class _Series:
     """Consecutive calls that a worker process is running. ``first`` is the index of the first."""
 
-    def __init__(self, journal: Journal, first: int) -> None:
+    def __init__(self, journal: SeriesJournal, first: int) -> None:
         journal.reset()
         self._journal = journal
         self._last = first

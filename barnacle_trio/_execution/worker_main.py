@@ -28,7 +28,7 @@ from barnacle_trio._platform.processes import after_fork_in_child, keep_pipes_fr
 from barnacle_trio._util.task_context import detach_decimal_context
 from .django_advice import add_django_advice
 from .item_buffer import ITEM_OVERHEAD_BYTES, MAX_BUFFER_BYTES, check_yields_items
-from .journal import Journal
+from .journal import SeriesJournal
 from .pickling import PickledFailure, dumps, picklable_or_repr
 
 # The logger name of special log records, which tell the parent process which module a worker is
@@ -209,12 +209,12 @@ class TimedResult(NamedTuple):
     seconds: float
 
 
-_journal: list[Journal] = []  # Holds at most one element.
+_journal: list[SeriesJournal] = []  # Holds at most one element.
 
 
 def open_journal(path: str) -> None:
     """Prepare this process for `call_series`."""
-    _journal[:] = [Journal(path)]
+    _journal[:] = [SeriesJournal(path)]
 
 
 def call_timed(function: Callable[..., Any], args: Sequence[Any]) -> TimedResult:
