@@ -98,7 +98,7 @@ class NodeMetrics:
         text = "The total time that peers took to reply to probes."
         yield _counter("answer.time", "s", text, self._probe_reply_time)
 
-        probe_times = (conn.probed_at for conn in self._view.connections())
+        probe_times = (conn.health.probed_at for conn in self._view.connections())
         pending_durations = [now - since for since in probe_times if since is not None]
         slowest = max(self._slowest_reply.maximum(now), *pending_durations, 0.0)
         text = "The slowest probe reply of the last minute, including replies still pending."

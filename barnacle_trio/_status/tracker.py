@@ -46,11 +46,12 @@ DEPARTED_RETENTION = 24 * 3600.0  # seconds for which a departed peer stays in t
 MAX_DEPARTED_PEERS = 1000  # The peers that departed first are dropped first.
 PEER_BATCH_SIZE = 300  # peers to process before other tasks get to run
 
-# The fields of `PeerStatus` that are copied from the connection.
+# The fields of `PeerStatus` that are copied from the connection, and from its health.
 _CONNECTION_FIELDS = (
-    "answer_s", "silence_s", "waiting_bytes", "undelivered",
+    "silence_s", "waiting_bytes",
     "sent_messages", "received_messages", "sent_bytes", "received_bytes",
 )  # fmt: skip
+_HEALTH_FIELDS = ("answer_s", "undelivered")
 
 
 class IntentSource(Protocol):
@@ -137,7 +138,7 @@ class Overview:
     Args:
       node: the name of the local node.
       connection: returns the connection to a peer, or None if it is not available. A connection has
-        ``is_slow`` and the attributes in `_CONNECTION_FIELDS`.
+        ``health`` and the attributes in `_CONNECTION_FIELDS`.
     """
 
     def __init__(
@@ -309,6 +310,7 @@ class Overview:
             downs=history.downs,
             flapping=history.flapping(now),
             **{field: getattr(connection, field) for field in _CONNECTION_FIELDS if connection},
+            **{field: getattr(connection.health, field) for field in _HEALTH_FIELDS if connection},
             others=self.others.get(name) if history.condition in MISSING else None,
             changes=tuple(
                 Change(utc(at), condition, reason) for at, condition, reason in history.changes()
@@ -351,7 +353,7 @@ class Overview:
         condition = condition_of(
             intents,
             connected=history.connected,
-            slow=connection is not None and connection.is_slow,
+            slow=connection is not None and connection.health.is_slow,
             ever_connected=history.ever_connected,
             left_s=None if history.left_at is None else now - history.left_at,
         )
@@ -378,7 +380,7 @@ class Overview:
         level, text = describe_change(
             history.name, condition, history.reason, previous=previous, error=history.error
         )
-        if condition == "slow" and connection is not None and connection.undelivered:
+        if condition == "slow" and connection is not None and connection.health.undelivered:
             text = f"{history.name} {UNDELIVERED_PHRASE}"
         if condition == "up" and outage is not None and history.downs:
             text += f" again, after {format_duration(outage)}"

@@ -13,19 +13,19 @@ from functools import partial
 import trio
 
 from barnacle_trio import NodeName, open_node
+from barnacle_trio.distribution._connections.health import Health
 from tests.support.beam import COOKIE, unique
 
 
 class FakeConnection:
     """The statistics of a connection that carries about a hundred messages per second."""
 
-    is_slow = False
-    undelivered = False
     silence_s = 0.1
     waiting_bytes = 0
 
     def __init__(self):
-        self.answer_s = random.uniform(0.0005, 0.002)
+        self.health = Health(0)
+        self.health.answer_s = random.uniform(0.0005, 0.002)
         self.sent_messages = 0
         self.received_messages = 0
         self.sent_bytes = 0
@@ -35,7 +35,7 @@ class FakeConnection:
         self.sent_messages += random.randrange(100)
         self.received_messages += random.randrange(100)
         if random.random() < 1 / 15:  # A connection is probed about every 15 seconds.
-            self.answer_s = random.uniform(0.0005, 0.002)
+            self.health.answer_s = random.uniform(0.0005, 0.002)
 
 
 def usage():

@@ -232,7 +232,7 @@ async def test_busy_peer_is_still_probed(a, b, autojump_clock):
         await trio.sleep(1)
         await b.send(("nobody", A), "news")
     (connection,) = a._runtime.peers
-    assert connection.last_probe_at == pytest.approx(
+    assert connection.health.last_probe_at == pytest.approx(
         trio.current_time(), abs=peers.PROBE_INTERVAL + 1
     )
 

@@ -33,7 +33,7 @@ from barnacle_trio._status.tracker import (
     Overview,
 )
 from barnacle_trio._util.containers import SlidingMax
-from barnacle_trio.distribution._connections import connection
+from barnacle_trio.distribution._connections import connection, health
 from barnacle_trio.testing import FakeTransport, MemoryNetwork, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import open_world
 from tests.support.memory_pairs import A, B, C
@@ -41,7 +41,7 @@ from tests.support.strategies import Source
 
 HOUR = 3600.0
 WANTED = {"wanted": True, "listed": True, "quarantined": False, "error": None}
-CONNECTION_DEFAULTS = dict.fromkeys([*_CONNECTION_FIELDS, "is_slow"], 0)
+CONNECTION_DEFAULTS = dict.fromkeys(_CONNECTION_FIELDS, 0)
 
 
 class Harness:
@@ -62,8 +62,9 @@ class Harness:
         self.intents[name] = SimpleNamespace(**WANTED | intent)
         self.overview.update_peer(name)
 
-    def up(self, name, *, hidden=False, **link):
-        self.connections[name] = SimpleNamespace(**CONNECTION_DEFAULTS | link)
+    def up(self, name, *, hidden=False, is_slow=False):
+        self.connections[name] = SimpleNamespace(**CONNECTION_DEFAULTS, health=health.Health(0))
+        self.connections[name].health.is_slow = is_slow
         self.overview.up(name, creation=7, hidden=hidden)
 
     def down(self, name, reason):
@@ -279,7 +280,7 @@ async def test_relisted_peer_is_up(harness):
 async def test_intermittently_slow_peer(harness, caplog):
     harness.up("a@h")
     for number in range(20):
-        harness.connections["a@h"].is_slow = number % 2 == 0
+        harness.connections["a@h"].health.is_slow = number % 2 == 0
         harness.overview.update_peer("a@h")
     assert caplog.messages[-1].startswith("a@h is intermittently slow: 6 changes")
 
@@ -343,7 +344,7 @@ async def test_local_peer_is_not_slow(autojump_clock, network):
         await a.connect(B)
         await trio.sleep(0.1)
         link = a._runtime.peers.get(B)
-        link.answer_s = 5.0
+        link.health.answer_s = 5.0
         assert a.status().peers[B].condition == "slow"
         link.is_local = True
         await trio.sleep(3)
@@ -371,7 +372,7 @@ async def test_undelivered_with_fake_retransmits(
         if not is_reachable:
             network.cut(A, B)
         monkeypatch.setattr(
-            connection, "retransmit_count", lambda _stream: connection.UNDELIVERED_RETRANSMITS
+            connection, "retransmit_count", lambda _stream: health.UNDELIVERED_RETRANSMITS
         )
         await trio.sleep(8)
         assert ("may drop large packets" in caplog.text) is is_reachable
