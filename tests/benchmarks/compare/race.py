@@ -9,7 +9,6 @@ import sys
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from importlib.util import find_spec
-from itertools import count
 from pathlib import Path
 from time import perf_counter
 
@@ -97,12 +96,15 @@ class Entry:
         if self.workload.method == "script" or self.workload.max_copies:
             return
 
-        for power in count():
-            operations = step * 5**power
+        def is_long_enough(operations):
             _, cpu = self.run(operations)
-            if cpu * operations > seconds / 4 or operations >= MAX_OPERATIONS:
-                self.operations = max(step, min(int(seconds / cpu), MAX_OPERATIONS) // step * step)
-                return
+            self.operations = max(step, min(int(seconds / cpu), MAX_OPERATIONS) // step * step)
+            return cpu * operations > seconds / 5 or operations >= MAX_OPERATIONS
+
+        # One run can be long only because it started more threads or processes, so check twice.
+        operations = step
+        while not (is_long_enough(operations) and is_long_enough(operations)):
+            operations *= 4
 
     def run_round(self):
         wall, cpu = self.run(self.operations)
