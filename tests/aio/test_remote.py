@@ -428,18 +428,3 @@ async def test_calls_start_no_trio_task():
         for _ in range(50):
             await node.run(compose.options(timeout=60), "a")
     assert counter.count < 50  # The node's periodic work starts some.
-
-
-@in_loop
-async def test_calls_overlap_after_many_that_never_waited():
-    all_started = asyncio.Barrier(50)
-
-    @remote
-    async def meet(should_wait: bool) -> None:
-        if should_wait:
-            await all_started.wait()
-
-    arguments = [False] * 500 + [True] * 50
-    async with serving(meet) as caller, caller.run_many(meet, arguments) as done:
-        with anyio.fail_after(60):
-            assert [job.result async for job in done] == [None] * 550

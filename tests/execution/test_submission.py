@@ -1,5 +1,6 @@
 """`Executor.submit_serial`: order, cancellation and withdrawal, in tasks and in threads."""
 
+import asyncio
 import math
 import threading
 import time
@@ -9,6 +10,7 @@ import pytest
 import trio
 
 from barnacle_trio._execution import thread_pool
+from barnacle_trio._execution.asyncio_executor import AsyncioExecutor
 from barnacle_trio._execution.executor import CANCELLED
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
@@ -155,6 +157,37 @@ def block_until(condition):
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.001)
+
+
+@pytest.mark.parametrize("place", ["task", "dedicated"])
+async def test_calls_are_timed(nursery, place):
+    script = Script(Executors(nursery, Limits()), place)
+    submission = script.submit("a", "b")
+    await script.wait_for(2)
+
+    assert submission.is_serial == (place == "task")
+    assert math.isfinite(submission.seconds_per_call)
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_asyncio_calls_report_waiting(waits):
+    events = []
+
+    async def function():
+        if waits:
+            await asyncio.sleep(0)
+
+    async def main():
+        executor = AsyncioExecutor(asyncio.get_running_loop(), function, "f", None, None)
+        calls = [((), copy_context()), ((), copy_context())]
+        submission = executor.submit_serial(calls, lambda index, _result: events.append(index))
+        submission.on_wait = lambda: events.append("wait")
+        while 1 not in events:
+            await asyncio.sleep(0)
+        assert math.isinf(submission.seconds_per_call) == waits
+
+    asyncio.run(main())
+    assert events == (["wait", 0, 1] if waits else [0, 1])
 
 
 async def test_closed_node_cancels_calls():

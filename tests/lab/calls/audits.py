@@ -103,6 +103,7 @@ def _check_worker_is_empty(world: World, worker: JobWorker) -> None:
     max_sessions = 12 * len(world.plan.nodes)
     state = {
         "used slots": scheduler._used_slots,
+        "packed turns": len(scheduler._packed_turns),
         "withheld slots": scheduler._withheld_slots,
         "suspended turns": scheduler.suspended_turns,
         "queued bytes": scheduler._queued_bytes,
