@@ -10,6 +10,7 @@ import trio
 from barnacle_trio import Atom, NotServedError, Overloaded, remote
 from barnacle_trio._jobs import bulk
 from barnacle_trio._jobs.dispatcher import NO_WORKER_WARNING_DELAY
+from tests.lab.calls.network import Network
 from tests.remote.shop import CALLER, ONE, nap, open_cluster, read
 from tests.remote.test_versions import named, open_versions
 
@@ -145,17 +146,24 @@ async def test_results_survive_a_stop_on_a_congested_connection(autojump_clock):
     async def call():
         sizes.append(len(await caller.run(large)))
 
-    async with open_versions(nap) as (caller, (worker,), network), trio.open_nursery() as calls:
-        async with trio.open_nursery() as serving:
-            await serving.start(worker.serve, large)
-            for _ in range(8):
-                calls.start_soon(call)
-            await trio.sleep(0.1)
-            network.cut(CALLER, worker.name)
-            release.set()
-            await trio.sleep(0.1)
-            serving.cancel_scope.cancel()
-        network.heal(CALLER, worker.name)
+    network = Network(0)
+    async with (
+        network.open_node(CALLER) as caller,
+        network.open_node(ONE) as worker,
+        trio.open_nursery() as calls,
+        trio.open_nursery() as serving,
+    ):
+        await serving.start(worker.serve, large)
+        await caller.connect(ONE)
+        for _ in range(8):
+            calls.start_soon(call)
+        await trio.sleep(0.1)
+
+        calls.start_soon(network.interrupt, CALLER, ONE, 1)
+        await trio.sleep(0.1)
+        release.set()
+        await trio.sleep(0.1)
+        serving.cancel_scope.cancel()
 
     assert sizes == [size] * 8
 
