@@ -300,6 +300,7 @@ class Dispatcher:
 
     def _answer_grants(self, worker: WorkerLink, now: float) -> None:
         for grant in worker.grants:
+            worker.max_bytes = grant.max_bytes
             jobs = self._take_for_grant(worker, grant, now) if worker.slots else []
             worker.reserved = self._demand(worker, now)
             if worker.reserved:
@@ -351,7 +352,7 @@ class Dispatcher:
         while candidates and self.waiting:
             worker = min(candidates, key=_load)
             job = self.backlog.next_for(worker, now, self._routing.filter_for(worker, now))
-            if job is None or (worker.has_queue and not self._may_offer(job)):
+            if job is None or (worker.has_queue and not self._may_offer(job, worker)):
                 candidates.remove(worker)
                 continue
 
@@ -367,8 +368,10 @@ class Dispatcher:
             if not self._takes_offers(worker):
                 candidates.remove(worker)
 
-    def _may_offer(self, job: PendingJob) -> bool:
-        return not job.needs_grant and len(job.payload) <= self._max_offer_bytes
+    def _may_offer(self, job: PendingJob, worker: WorkerLink) -> bool:
+        # A node drops a message that exceeds its limit, and the job would then wait for ever.
+        max_bytes = min(self._max_offer_bytes, worker.max_bytes)
+        return not job.needs_grant and len(job.payload) <= max_bytes
 
     def _takes_offers(self, worker: WorkerLink) -> bool:
         if worker.has_queue:

@@ -12,7 +12,7 @@ from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Pid
 from .backpressure import Backpressure
 from .job import Job
-from .protocol import Payload
+from .protocol import SHARED_MESSAGE_BYTES, Payload
 
 
 class RetryPolicy(NamedTuple):
@@ -95,6 +95,7 @@ class WorkerLink:
     is_member: bool = True  # Whether the worker is in its `pg` group.
     slots: int = 0  # Zero if the worker has left the group, or is closing.
     capacity: int = 0  # How many jobs the worker takes at once: slots times jobs per grant.
+    max_bytes: int = SHARED_MESSAGE_BYTES  # The largest argument that it is known to accept.
     # Takes the shape of a job. It is None if the worker is not known to differ from the submitter.
     fit: Callable[[Hashable], Fit] | None = None
 

@@ -5,11 +5,21 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+import trio
 from pydantic import PositiveInt
 
-from barnacle_trio import ConfigurationError, ConversionError, RemoteError, etf, remote
+from barnacle_trio import (
+    ConfigurationError,
+    ConversionError,
+    ProcessDown,
+    RemoteError,
+    etf,
+    open_node,
+    remote,
+)
 from tests.conversion.values import Point, atom_map
 from tests.remote.shop import open_cluster, read
+from tests.support.beam import COOKIE, unique
 
 Points = Point | list["Points"]
 
@@ -95,3 +105,21 @@ async def test_arguments_are_not_expanded_beyond_the_limits():
             (job,) = [job async for job in jobs]
         with pytest.raises(etf.EncodeError, match="max_message"):
             _ = job.result
+
+
+async def test_argument_beyond_the_limit_of_an_idle_worker_fails():
+    @remote
+    async def measure(data: bytes) -> int:
+        return len(data)
+
+    async with (
+        open_node(unique("small"), cookie=COOKIE, max_message=100) as worker,
+        open_node(unique("caller"), cookie=COOKIE) as caller,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(worker.serve, measure)
+        call = measure.options(node=worker.name, timeout=10)
+        assert await caller.run(call, b"x") == 1
+        with pytest.raises(ProcessDown, match="system_limit"):
+            await caller.run(call, bytes(66_000))
+        nursery.cancel_scope.cancel()
