@@ -6,6 +6,7 @@ whether a peer is down, or is unreachable only from this node.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -20,9 +21,11 @@ from barnacle_trio.distribution._processes.exposed import Functions
 from barnacle_trio.distribution._processes.router import Processes
 from barnacle_trio.distribution._protocol.control import GEN_CALL, reply_to
 from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
-from barnacle_trio.etf import Atom, Pid
+from barnacle_trio.etf import Atom, EncodeError, Pid
 from .function_survey import FunctionSurvey
 from .status import StatusCollector
+
+logger = logging.getLogger("barnacle_trio.node")
 
 ERROR = Atom("error")
 OK = Atom("ok")
@@ -112,7 +115,13 @@ class StatusService:
                     OK,
                     [name for name in names if type(name) is bytes and name in known_names],
                 )
-        self._processes.emit(peer, reply_to(self._kernel.pid, caller, tag, reply))
+        self._reply(peer, caller, tag, reply)
+
+    def _reply(self, peer: NodeName, caller: Pid, tag: Any, reply: Any) -> None:
+        try:
+            self._processes.emit(peer, reply_to(self._kernel.pid, caller, tag, reply))
+        except EncodeError as error:  # A caller's own tag can make its reply too large.
+            logger.debug("[%s] cannot send a reply: %s", peer, error)
 
     async def _list_visible_nodes(self) -> list[Atom]:
         """Implement ``erlang:nodes()``, which the `peers_of` strategy calls."""
@@ -129,12 +138,11 @@ class StatusService:
         if now >= self._cache_expires:
             self._cached_status = self._view.encoded(self._max_status_bytes)
             self._cache_expires = now + STATUS_CACHE_TIME
-        reply = reply_to(self._kernel.pid, caller, tag, (OK, self._cached_status))
-        self._processes.emit(peer, reply)
+        self._reply(peer, caller, tag, (OK, self._cached_status))
 
     async def _send_functions(self, peer: NodeName, caller: Pid, tag: Any) -> None:
         table = await self._function_survey.encoded_table()
-        self._processes.emit(peer, reply_to(self._kernel.pid, caller, tag, (OK, table)))
+        self._reply(peer, caller, tag, (OK, table))
 
     async def _survey_and_set(self, done: trio.Event) -> None:
         await self.ask_others()

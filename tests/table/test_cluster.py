@@ -265,6 +265,32 @@ async def test_worker_can_refuse_to_report():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize(
+    "request_term",
+    [
+        (Atom("functions"), 1),
+        (Atom("status"), 1),
+        (Atom("function_report"), ([], 10, 10_000)),
+    ],
+    ids=lambda term: term[0].name,
+)
+async def test_reply_that_its_tag_makes_too_large_is_dropped(request_term):
+    async with (
+        open_node(unique("small"), cookie=COOKIE, max_message=1000) as worker,
+        open_node(unique("viewer"), cookie=COOKIE) as viewer,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(worker.serve, *numbered_functions(30))
+        service = ("barnacle_trio", worker.name)
+        async with viewer.open_mailbox() as mailbox:
+            for tag in (bytes(66_000), Atom("small")):
+                await viewer.send(service, (Atom("$gen_call"), (mailbox.pid, tag), request_term))
+            with trio.fail_after(10):
+                tag, (status, _json) = await mailbox.receive()
+        assert (tag, status) == (Atom("small"), Atom("ok"))
+        nursery.cancel_scope.cancel()
+
+
 def numbered_functions(count):
     return [remote(embed.implementation, name=f"f{n:04}", max_concurrent=1) for n in range(count)]
 
