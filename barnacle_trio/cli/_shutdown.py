@@ -15,7 +15,7 @@ from queue import SimpleQueue
 import trio
 
 from barnacle_trio._execution.running import RunningCall
-from barnacle_trio._remote.protocol import NAME_PREFIX
+from barnacle_trio._remote.protocol import NAME_PREFIX, STREAM_JOB_PREFIX
 from ._console import FAILED, STDERR, handled_signals
 
 logger = logging.getLogger("barnacle_trio.cli")
@@ -75,6 +75,7 @@ class Shutdown:
 
 
 def _describe(call: RunningCall) -> str:
-    name = f"{call.name.removeprefix(NAME_PREFIX)}()"
+    prefix = STREAM_JOB_PREFIX if call.name.startswith(STREAM_JOB_PREFIX) else NAME_PREFIX
+    name = f"{call.name.removeprefix(prefix)}()"
     location = call.location()
     return name if location is None else f"{name} in {location}"

@@ -383,7 +383,7 @@ async def test_stuck_stream_is_named(caller, gate):
         await worker.line("waiting in")
         result = await worker.end()
     assert result.code == 1
-    assert re.search("exiting by force.*wait_in_stream", result.err)
+    assert re.search("exiting by force.*Still running: wait_in_stream", result.err)
 
 
 @pytest.mark.slow
