@@ -47,9 +47,7 @@ class WorkerProcess:
 
     def __init__(self, context: WorkerContext) -> None:
         self.lifetime = trio.CancelScope()  # The process exits when this is cancelled.
-        self.journal: SeriesJournal | None = (
-            None  # Without one, the process gets only single calls.
-        )
+        self.journal: SeriesJournal | None = None  # Without one, it gets only single calls.
         self._context = context
 
     @property

@@ -91,7 +91,7 @@ class Feeder:
         return self._open_jobs - len(self._pending)
 
     @property
-    def room(self) -> int:
+    def free_capacity(self) -> int:
         """The number of further jobs that may be submitted now, if they are small."""
         return min(MAX_OPEN_JOBS - self._open_jobs, self._submitter.capacity - len(self._unsent))
 

@@ -34,7 +34,7 @@ def open_calls_from_thread(
 
 
 class _ThreadFeeder(CallFeeder):
-    """Asks the caller's thread for as many arguments as there is room for.
+    """Asks the caller's thread for as many arguments as can be submitted.
 
     The iterator may block, or work only in that thread, as database cursors do. It may also change
     an object that it has yielded before, so the thread encodes each argument before the next.
@@ -54,7 +54,8 @@ class _ThreadFeeder(CallFeeder):
 
     async def _submit_all(self, arguments: Any) -> None:
         while True:
-            self._operation.call_in_caller(partial(self._read_batch, arguments, max(self.room, 1)))
+            count = max(self.free_capacity, 1)
+            self._operation.call_in_caller(partial(self._read_batch, arguments, count))
             while (entry := await self._next_entry()) is not None:
                 if isinstance(entry, StopIteration):
                     return
