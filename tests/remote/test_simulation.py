@@ -25,7 +25,7 @@ async def test_invariants_hold():
 @pytest.mark.slow
 @pytest.mark.parametrize("profile", PLANNERS)
 async def test_goal_is_met(profile):
-    assert not violations(await run_seeds(range(scaled(2, 100)), profile=profile))
+    assert not violations(await run_seeds(range(scaled(4, 100)), profile=profile))
 
 
 @pytest.mark.slow
