@@ -171,8 +171,6 @@ async def test_calls_are_timed(nursery, place):
 
 @pytest.mark.parametrize("waits", [False, True])
 def test_asyncio_calls_report_waiting(waits):
-    events = []
-
     async def function():
         if waits:
             await asyncio.sleep(0)
@@ -180,14 +178,14 @@ def test_asyncio_calls_report_waiting(waits):
     async def main():
         executor = AsyncioExecutor(asyncio.get_running_loop(), function, "f", None, None)
         calls = [((), copy_context()), ((), copy_context())]
-        submission = executor.submit_serial(calls, lambda index, _result: events.append(index))
-        submission.on_wait = lambda: events.append("wait")
-        while 1 not in events:
-            await asyncio.sleep(0)
+        events = asyncio.Queue()
+        submission = executor.submit_serial(calls, lambda index, _result: events.put_nowait(index))
+        submission.on_wait = lambda: events.put_nowait("wait")
+        for expected in ["wait", 0, 1] if waits else [0, 1]:
+            assert await events.get() == expected
         assert math.isinf(submission.seconds_per_call) == waits
 
     asyncio.run(main())
-    assert events == (["wait", 0, 1] if waits else [0, 1])
 
 
 async def test_closed_node_cancels_calls():
