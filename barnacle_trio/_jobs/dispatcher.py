@@ -51,6 +51,9 @@ _SYSTEM_LIMIT = Atom("system_limit")
 class DispatcherOutput(Protocol):
     """Carries out the decisions of a `Dispatcher`. No method may call back into the dispatcher."""
 
+    def is_discovering(self) -> bool:
+        """Return whether a connected node has yet to say which workers it has."""
+
     def send_reserve(self, worker: WorkerLink) -> None:
         """Tell a worker how many jobs are ready for it. That number is ``worker.reserved``."""
 
@@ -103,7 +106,7 @@ class Dispatcher:
         self.capacity = 0  # Of all workers together.
         self.submitted = 0
 
-        self._routing = Routing(self.workers, prober)
+        self._routing = Routing(self.workers, prober, output.is_discovering)
         self._attempt_numbers = itertools.count(1)
         self._next_timeout = math.inf  # No attempt times out earlier.
         self._next_report = math.inf

@@ -30,12 +30,18 @@ class Prober(Protocol):
 
 
 class Routing:
-    """Keeps jobs away from workers that are silent, or that have an unsuitable function."""
+    """Keeps jobs away from workers that are silent, or that have an unsuitable function.
 
-    def __init__(self, workers: dict[Pid, WorkerLink], prober: Prober) -> None:
+    ``is_discovering`` returns whether a connected node has yet to say which workers it has.
+    """
+
+    def __init__(
+        self, workers: dict[Pid, WorkerLink], prober: Prober, is_discovering: Callable[[], bool]
+    ) -> None:
+        self._is_discovering = is_discovering
         self._workers = workers
         self._prober = prober
-        self.recheck_at = math.inf  # When a standby worker might take a job that it was denied.
+        self.recheck_at = math.inf  # When a worker might take a job that it was denied.
 
     def suspect(self, worker: WorkerLink) -> None:
         """Record that a worker did not finish a job in time, and probe its node."""
@@ -57,11 +63,13 @@ class Routing:
         if fit is Fit.GOOD:
             return True
 
+        self.recheck_at = now + PROBE_INTERVAL
+        if self._is_discovering():
+            return False
+
         members = [other for other in self._workers.values() if other.is_member]
         if fit is Fit.NONE:
             return all(other.fit_for(shape) is Fit.NONE for other in members)
-
-        self.recheck_at = now + PROBE_INTERVAL
         return all(
             other.is_closing or self._is_unresponsive(other, now)
             for other in members

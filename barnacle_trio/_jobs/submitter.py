@@ -37,6 +37,9 @@ logger = logging.getLogger("barnacle_trio.messages")
 
 # The answer to a grant repeats its number, which must fit into `protocol.ENVELOPE_BYTES`.
 MAX_GRANT_NUMBER_BITS = 64
+# Seconds for which the first jobs wait until all peers have listed their workers. That spreads the
+# jobs evenly, but a frozen peer must not hold them up.
+MAX_DISCOVERY_WAIT = 0.05
 
 _NO_LIMITS = Limits(max_bytes=2**40, max_elements=2**40)
 _NO_METADATA: dict[Atom, Any] = {}
@@ -276,7 +279,7 @@ class Submitter:
 
     async def _watch_group(self, group: Any) -> None:
         try:
-            async for _change in self._scope.changes(group):
+            async for _change in self._scope.changes(group, max_wait=MAX_DISCOVERY_WAIT):
                 plain_worker_counts = self._count_members(self._plain_group)
                 queue_worker_counts = self._count_members(self._queue_group)
                 if self._has_stand_ins:
@@ -422,6 +425,9 @@ class Submitter:
         self._dispatcher.worker_down(worker, reason, trio.current_time())
 
     # -- the dispatcher's output ------------------------------------------------------------------
+
+    def is_discovering(self) -> bool:
+        return self._scope.is_discovering()
 
     def send_reserve(self, worker: WorkerLink) -> None:
         self._send(worker, (protocol.RESERVE, worker.reserved))

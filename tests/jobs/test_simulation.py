@@ -169,6 +169,9 @@ class SimulatedSubmitter:
     def send_cancel(self, link, attempt):
         self.send(link, lambda worker: worker.scheduler.cancel(worker.requests[self, attempt]))
 
+    def is_discovering(self):
+        return False
+
     def probe(self, node):
         pass
 

@@ -217,3 +217,25 @@ async def test_retry_in_run_many_gets_no_new_timeout(autojump_clock):
 
     with pytest.raises(TimeoutError):
         _ = job.result
+
+
+async def test_first_call_does_not_wait_for_a_frozen_peer(autojump_clock):
+    async with open_versions(nap, nap) as (caller, (frozen, _), network):
+        network.cut(CALLER, frozen.name)
+        assert await caller.run(nap.options(timeout=0.2), 0) == 0
+
+
+async def test_first_call_waits_for_a_slow_worker_if_the_others_do_not_fit(autojump_clock):
+    async def heal():
+        await trio.sleep(0.5)
+        network.heal(CALLER, slow.name)
+
+    ours = named("ours", "(text)")
+    async with (
+        open_versions(ours, named("standby", "(sentence)", module="other")) as cluster,
+        trio.open_nursery() as nursery,
+    ):
+        caller, (slow, _), network = cluster
+        network.cut(CALLER, slow.name)
+        nursery.start_soon(heal)
+        assert await caller.run(ours, "x") == "ours"

@@ -47,9 +47,7 @@ def plan_frozen(rng: random.Random, seed: int) -> Plan:
     workers, slots = rng.randint(2, 3), rng.choice([1, 8])
     plan = _cluster(rng, seed, "frozen", callers=1, workers=workers, slots=slots)
     work = Work("f", seconds=rng.choice([1, 4]) * TICK, timeout=RUN_TIME, count=99)
-    # A node's very first call waits up to `DISCOVERY_TIMEOUT` for all peers to list their workers.
-    after_first_call = rng.randrange(8, 72) * TICK
-    freeze = Step(after_first_call, "freeze", plan.workers[0], seconds=rng.choice([5, 30]))
+    freeze = Step(rng.randrange(72) * TICK, "freeze", plan.workers[0], seconds=rng.choice([5, 30]))
     return replace(plan, steps=(Step(0, "series", plan.callers[0], work=work), freeze))
 
 
