@@ -14,6 +14,7 @@ from trio.testing import wait_all_tasks_blocked
 from barnacle_trio import Atom, ProcessDown, RemoteError, aio, in_process
 from barnacle_trio._errors import leaf_exceptions
 from barnacle_trio._execution import process_executor
+from barnacle_trio._streams import window
 from barnacle_trio.testing import open_memory_nodes
 from tests.execution import scripted
 from tests.support.memory_pairs import A, B
@@ -306,6 +307,8 @@ async def test_reused_mutable_result(service):
 @contract(uses=("stream",))
 async def test_stalled_reader_pauses_generator(service, monkeypatch):
     monkeypatch.setattr(process_executor, "STOP_TIMEOUT", 60)  # A killed process cannot clean up.
+    # How far the window grows during the fast reads depends on timing; see `test_window.py`.
+    monkeypatch.setattr(window, "MAX_WINDOW_BYTES", window.MIN_WINDOW_BYTES)
     function = make_function(service.place, "endless")
     await service.nursery.start(service.server.serve_stream, "endless", function)
     count = service.directory / "count"
