@@ -84,8 +84,9 @@ class QueuedStreamServer(StreamServer):
             await stream.ended.wait()
         except trio.Cancelled:
             stream.stop()
-            with trio.CancelScope(shield=stream.has_started):
-                await stream.ended.wait()
+            if stream.has_started:  # The slot is in use until the generator has cleaned up.
+                with trio.CancelScope(shield=True):
+                    await stream.ended.wait()
             raise
         finally:
             self._free_slots += 1
