@@ -26,7 +26,7 @@ class TurnListener(Protocol):
     def count_running(self, change: int) -> None:
         """Adjust the number of running jobs."""
 
-    def job_ended(self, request: JobRequest, result: Any, started_at: float) -> None:
+    def job_ended(self, request: JobRequest, result: Any, call: RunningCall) -> None:
         """Handle the outcome of a job: its encoded result, a `Failure`, or `CANCELLED`."""
 
     def turn_ended(self, turn: Turn, completed: int) -> None:
@@ -172,9 +172,9 @@ class RunningTurn:
 
         if self._function_takes_batches:
             for request, item in zip(call.requests, _split(result, call), strict=True):
-                self._listener.job_ended(request, item, call.started_at)
+                self._listener.job_ended(request, item, call)
         else:
-            self._listener.job_ended(call.requests[0], result, call.started_at)
+            self._listener.job_ended(call.requests[0], result, call)
 
         if self._completed == len(self._calls):
             self._listener.count_running(-len(call.requests))

@@ -13,6 +13,7 @@ import trio
 from barnacle_trio._errors import ConfigurationError, ProcessExit, printable
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_executor import ThreadExecutor
 from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT, DedicatedThread
 from barnacle_trio._formatting import safe_repr, shorten
@@ -366,7 +367,7 @@ class JobWorker:
         self._running_jobs += change
         self._processes.jobs[self._options.name, "running"] += change
 
-    def job_ended(self, request: JobRequest, result: Any, started_at: float) -> None:
+    def job_ended(self, request: JobRequest, result: Any, call: RunningCall) -> None:
         if isinstance(result, protocol.Payload):
             is_ok = True
             status = OK
@@ -378,7 +379,12 @@ class JobWorker:
 
         self._processes.jobs[self._options.name, "done" if is_ok else "failed"] += 1
         if (observer := self._options.observer) is not None:
-            observer.job_ended(started_at, is_cancelled=request.is_cancelled, is_ok=is_ok)
+            # The end of a stream's reader can stop the call before its job is cancelled.
+            was_stopped = call.cancelled_at is not None and not request.is_cancelled
+            if was_stopped:
+                observer.job_cancelled()
+            is_cancelled = request.is_cancelled or was_stopped
+            observer.job_ended(call.started_at, is_cancelled=is_cancelled, is_ok=is_ok)
 
         if not request.is_cancelled:
             owner: RequestOwner = request.owner

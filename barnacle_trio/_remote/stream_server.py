@@ -138,7 +138,8 @@ class QueuedStreamServer(StreamServer):
 
     def _close_stream(self, ref: Reference) -> None:
         # A legacy reader stops its stream without cancelling the job.
-        if (call := self._calls.get(ref)) is not None:
+        call = self._calls.get(ref)
+        if call is not None and ref in self._streams and not self._streams[ref].ended.is_set():
             self._host.executors.running.mark_cancelled(call)
         self._withdraw(ref)
         super()._close_stream(ref)

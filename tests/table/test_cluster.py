@@ -149,10 +149,12 @@ async def test_stream_is_given_up_only_if_left_early(autojump_clock):
     async with open_cluster(tokens) as (caller, _worker):
         for _ in range(20):
             await read(caller, tokens, "a b", pause=0.1)
-        async with caller.stream(tokens, "a b", pause=1) as items:
-            await anext(items)
+        # The worker learns of the reader's end and of the job's cancellation in either order.
+        for _ in range(100):
+            async with caller.stream(tokens, "a b", pause=0.2) as items:
+                await anext(items)
         row = await row_of(caller, "tokens")
-        assert (row["given_up"], row["errors"], row["median_s"]) == (1, 0, 0.2)
+        assert (row["given_up"], row["errors"], row["median_s"]) == (100, 0, 0.2)
 
 
 async def test_new_worker_does_not_count_what_was_given_up_before(autojump_clock, network):
