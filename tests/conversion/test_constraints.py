@@ -16,6 +16,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, NegativeInt, Positi
 
 from barnacle_trio import to_term
 from barnacle_trio._conversion import constraints
+from barnacle_trio._conversion.constraints import _warn_once
 from tests.conversion.values import (
     Point,
     assert_arrives,
@@ -127,6 +128,7 @@ def test_model_checks_its_own_fields(caplog):
     ids=["wrong type", "invalid pattern", "parser", "file"],
 )
 def test_constraint_that_cannot_be_checked_is_skipped_with_one_warning(annotation, value, caplog):
+    _warn_once.cache_clear()  # Another test may have skipped the same constraint.
     assert_arrives(value, annotation)
     assert_arrives([value, value], list[annotation])
     (message,) = caplog.messages
