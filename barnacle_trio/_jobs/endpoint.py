@@ -18,7 +18,7 @@ import trio
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.soon import current_soon
 from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes.inbox import NO_MESSAGE, Down, Inbox
+from barnacle_trio.distribution._processes.inbox import Down, Inbox
 from barnacle_trio.distribution._processes.router import Processes
 from barnacle_trio.distribution._protocol import control
 from barnacle_trio.etf import EncodeError, Pid, Reference
@@ -36,8 +36,21 @@ class _LosslessInbox(Inbox):
     The inbox stays small, because it holds only the messages from one pass of the event loop.
     """
 
-    def deliver(self, message: Any, size: int = 0) -> None:
-        super().deliver(message)
+    def __init__(self, pid: Pid, name: str | None, on_message: Callable[[], None]) -> None:
+        super().__init__(pid, name=name, max_length=sys.maxsize)
+        self._on_message = on_message
+
+    def deliver(self, message: Any, _size: int = 0, /) -> None:
+        self.deliver_small([message])
+
+    def deliver_small(self, messages: list[Any]) -> None:
+        if not self.ended:
+            self._messages += messages
+            self._on_message()
+
+    def take_all(self) -> Iterator[Any]:
+        while self._messages:
+            yield self._messages.popleft()
 
 
 class Endpoint:
@@ -55,10 +68,9 @@ class Endpoint:
         self._nursery = nursery
 
         self.pid = processes.identifiers.make_pid()
-        self.inbox: Inbox = _LosslessInbox(self.pid, name=name, max_length=sys.maxsize)
+        self.inbox = _LosslessInbox(self.pid, name, self.wake)
         processes.add(self.inbox)
 
-        self._first_message: outcome.Outcome[Any] | None = None
         self._end: BaseException | None = None  # Why nothing more can be received.
         self._monitors: set[Reference] = set()
         self._unsent: dict[Connection, deque[control.Message]] = {}
@@ -70,7 +82,7 @@ class Endpoint:
         self._sleeper = trio.lowlevel.ParkingLot()
         self._timer = trio.CancelScope()
         self._deadline = math.inf
-        self.inbox.add_waiter(self._on_message, None)
+        self.inbox.add_waiter(self._on_end, None)  # It gets no messages, only the final error.
 
     async def run(self, step: Callable[[], object]) -> NoReturn:
         """Call ``step`` whenever a message arrives, `wake` is called or the deadline passes.
@@ -138,32 +150,11 @@ class Endpoint:
 
     def take_messages(self) -> Iterator[Any]:
         """Yield the messages that have arrived, in order."""
-        first = self._first_message
-        if first is None:
-            return
+        return self.inbox.take_all()
 
-        self._first_message = None
-        if isinstance(first, outcome.Error):
-            self._end = first.error
-            return
-
-        yield first.unwrap()
-        while (message := self._take_next()) is not NO_MESSAGE:
-            yield message
-
-        if self._end is None:
-            self.inbox.add_waiter(self._on_message, None)
-
-    def _take_next(self) -> Any:
-        try:
-            return self.inbox.take_nowait()
-        except Exception as error:
-            self._end = error
-            self.wake()
-            return NO_MESSAGE
-
-    def _on_message(self, message: outcome.Outcome[Any]) -> None:
-        self._first_message = message
+    def _on_end(self, result: outcome.Outcome[Any]) -> None:
+        if self._end is None and isinstance(result, outcome.Error):
+            self._end = result.error
         self.wake()
 
     def monitor(self, pid: Pid, node: NodeName) -> Reference:
@@ -204,11 +195,9 @@ class Endpoint:
         The message is dropped if there is no connection to ``node``.
         """
         connection = self._signals.get(node)
-        if connection is not None and connection in self._unsent:
+        if connection in self._unsent:
             self._add_unsent(connection, message)
-            return
-
-        if not self._signals.try_send(node, message) and connection is not None:
+        elif not self._signals.try_send(node, message) and connection is not None:
             self._unsent[connection] = deque([message])
             self._nursery.start_soon(self._send_later, connection, name=f"send jobs to {node}")
 

@@ -219,7 +219,7 @@ class Inbox:
 
     # -- delivering -------------------------------------------------------------------------------
 
-    def deliver(self, message: Any, size: int = 0) -> None:
+    def deliver(self, message: Any, size: int = 0, /) -> None:
         """Pass a message of ``size`` bytes to a waiting receiver, queue it, or reject it."""
         if self.ended:
             return
