@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from inspect import isasyncgenfunction, isfunction
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import trio
 
@@ -14,13 +15,14 @@ from barnacle_trio._util.callables import function_name, is_async
 from barnacle_trio.etf import Atom, Limits
 from barnacle_trio.etf._encode import pre_encode
 from .executor import Encoder, Executor
-from .process_executor import InProcess, ProcessExecutor
-from .process_pool import ProcessPool
 from .running import RunningCalls
 from .shared_tasks import SharedTasks
 from .task_executor import TaskExecutor
 from .thread_executor import ThreadExecutor
 from .thread_pool import DedicatedThread, ThreadPool
+
+if TYPE_CHECKING:
+    from .process_pool import ProcessPool
 
 ExecutorClass: TypeAlias = Callable[
     [Callable[..., Any], str, SharedTasks, Encoder | None], Executor
@@ -43,8 +45,14 @@ class Executors:
         self.running = RunningCalls()
         self.threads = ThreadPool()
         self._tasks = SharedTasks(nursery)
-        self._processes = ProcessPool(nursery.start_soon)
+        self._nursery = nursery
         self._snapshot = partial(_snapshot, limits)
+
+    @cached_property
+    def _processes(self) -> ProcessPool:
+        from .process_pool import ProcessPool
+
+        return ProcessPool(self._nursery.start_soon)
 
     def thread_for(self, name: str, slots: int) -> AbstractContextManager[DedicatedThread | None]:
         """Open the thread of a job function. With several slots, it has none of its own."""
@@ -71,7 +79,9 @@ class Executors:
           thread: where the function runs if it is not async. By default, it runs in any thread.
         """
         name = function_name(function)
-        if isinstance(function, InProcess):
+        if _is_in_process(function):
+            from .process_executor import ProcessExecutor
+
             return ProcessExecutor(function, name, self._tasks, encode, self._processes)
 
         encode_early = self._snapshot if snapshot else encode
@@ -106,6 +116,12 @@ def decorate(
     decorated = decorator(info.function)
     register_wrapper(decorated, decorated, info.executor_class)
     return decorated
+
+
+def _is_in_process(function: Any) -> bool:
+    """Return whether a function comes from `in_process`, without loading that feature."""
+    module = sys.modules.get(f"{__package__}.process_executor")
+    return isinstance(function, getattr(module, "InProcess", ()))
 
 
 def _find_wrapper(function: Any) -> _WrapperInfo | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._names import NodeName
@@ -18,11 +18,12 @@ from barnacle_trio.etf import Atom, Pid
 from . import messages
 from .lock_protocol import GLOBAL_NAME_SERVER
 from .locks import ExclusiveWork, Locks, LockServer, NodeContext
-from .member import OK, GlobalMember
-from .member_names import MemberNames
 from .name_table import ConflictResolver
 from .names import GlobalNames, GuestNames
 from .singletons import Singletons
+
+if TYPE_CHECKING:
+    from .member import GlobalMember
 
 
 def check_member(*, member: bool, hidden: bool) -> None:
@@ -60,6 +61,9 @@ class ClusterServices:
         members: SettableValue[frozenset[NodeName]]
 
         if context.member:
+            from .member import GlobalMember
+            from .member_names import MemberNames
+
             member = GlobalMember(context, self._lock_server, resolver)
             names = MemberNames(member)
             self._member = member
@@ -112,7 +116,7 @@ class ClusterServices:
                 return self._lock_server.handle_call(peer, caller, request)
 
         if self._member is None:
-            return OK
+            return Atom("ok")
         return self._member.handle_call(peer, caller, request)
 
     def _send_in_sync(self, peer: NodeName) -> None:

@@ -32,7 +32,6 @@ from barnacle_trio._global.names import Result
 from barnacle_trio._global.singletons import SingletonServer
 from barnacle_trio._jobs.bulk import Feeder, JobResults, open_jobs
 from barnacle_trio._jobs.submitter import retry_policy
-from barnacle_trio._jobs.worker import serve_worker, worker_options
 from barnacle_trio._names import NodeName
 from barnacle_trio._remote.function import RemoteFunction
 from barnacle_trio._remote.many import open_calls
@@ -41,7 +40,6 @@ from barnacle_trio._remote.workers import find_workers
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._streams.reader import StreamReader
-from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS, StreamServer, check_stream_function
 from barnacle_trio._supervisor import RestartPolicy
 from barnacle_trio._transport import PeerChange
 from barnacle_trio._util.background import open_background
@@ -838,6 +836,8 @@ class Node:
           ConfigurationError: another process has the name, or an argument is invalid.
           trio.ClosedResourceError: this node was closed.
         """
+        from barnacle_trio._jobs.worker import serve_worker, worker_options
+
         options = worker_options(name, function, max_concurrent, at_once, batch)
         runtime = self._runtime
         runtime.check_open()
@@ -954,17 +954,21 @@ class Node:
           ConfigurationError: a process has the name already, or the function cannot yield.
           trio.ClosedResourceError: this node was closed.
         """
-        check_stream_function(function)
+        from barnacle_trio._streams import server as streams
+
+        streams.check_stream_function(function)
         runtime = self._runtime
         executor = runtime.executors.create(function)
 
         async with open_background("serve_stream") as nursery:
-            server = StreamServer(name, executor, nursery, runtime.messaging, runtime.processes)
+            server = streams.StreamServer(
+                name, executor, nursery, runtime.messaging, runtime.processes
+            )
             with closing(server), runtime.messaging.work.counted(server.count_idle_streams):
                 await self.serve_process(
                     name,
                     server,
-                    max_concurrent=MAX_CONCURRENT_CALLS,
+                    max_concurrent=streams.MAX_CONCURRENT_CALLS,
                     reply_errors=True,
                     task_status=task_status,
                 )

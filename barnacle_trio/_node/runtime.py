@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import cached_property, partial
 from threading import get_ident
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -20,7 +20,6 @@ from barnacle_trio._jobs.slots import submission_level
 from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._names import NodeName
 from barnacle_trio._remote.caller import Caller
-from barnacle_trio._remote.serving import FunctionServer
 from barnacle_trio._remote.statistics import FunctionStatistics
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._streams.reader import StreamLocator, StreamReader
@@ -50,6 +49,9 @@ from .function_survey import FunctionSurvey
 from .metrics import MetricsWriter, NodeMetrics
 from .status import MAX_STATUS_PEERS, StatusCollector
 from .status_service import REPLY_OVERHEAD_BYTES, StatusService
+
+if TYPE_CHECKING:
+    from barnacle_trio._remote.serving import FunctionServer
 
 # Seconds that lock blocks and singleton jobs have to clean up when the node is closed.
 CLEANUP_TIMEOUT = 5.0
@@ -127,7 +129,6 @@ class Runtime:
         self.calls = classes.calls(self.kernel.pid, device.pid, self.processes)
         self.function_statistics = FunctionStatistics(self)
         self.caller = Caller(self, self.function_statistics)
-        self.function_server = FunctionServer(self, self.caller)
 
         # Step 4: status and metrics.
         self.view = StatusCollector(
@@ -175,6 +176,13 @@ class Runtime:
 
         # Subscribe now, so that links and monitors fire before the user's subscribers run.
         self.peers.subscribe(self._on_change)
+
+    @cached_property
+    def function_server(self) -> FunctionServer:
+        """The server of remote functions. A node that only calls them does not load it."""
+        from barnacle_trio._remote.serving import FunctionServer
+
+        return FunctionServer(self, self.caller)
 
     def _record_peer_change(self, change: PeerChange) -> None:
         self.view.record_peer_change(change)

@@ -6,6 +6,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -15,7 +16,6 @@ from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
 from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
 from barnacle_trio._jobs.protocol import BacklogReport
 from barnacle_trio._jobs.submitter import Submitter
-from barnacle_trio._jobs.worker import JobWorker
 from barnacle_trio._table.counters import (
     WINDOW_SECONDS,
     Counters,
@@ -28,6 +28,9 @@ from barnacle_trio._table.report import MAX_TEXT_CHARS, Activity, Declared, Queu
 from barnacle_trio.etf import Pid
 from .function import Definition
 from .host import Host
+
+if TYPE_CHECKING:
+    from barnacle_trio._jobs.worker import JobWorker
 
 # A caller repeats its report while it has a queue. An older report describes a queue that is gone.
 BACKLOG_LIFETIME = 2 + REPORT_INTERVAL
