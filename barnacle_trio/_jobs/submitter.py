@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import trio
 
@@ -32,6 +31,7 @@ from .pending import Fit, JobOwner, PendingJob, ReceivedGrant, RetryPolicy, Work
 from .protocol import BacklogReport, Level
 from .routing import Prober
 from .slots import slot_released
+from .timers import Timers
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -74,13 +74,6 @@ class SubmittedDeclaration(Protocol):
 
     def compare(self, worker: Pid, worker_term: Any) -> Callable[[Any], Fit] | None:
         """Take a worker's declaration, and return the `WorkerLink.fit` of that worker."""
-
-
-class StartLimit(NamedTuple):
-    """When a job is given up if no worker has taken it, and with which error."""
-
-    deadline: float
-    create_error: Callable[[], Exception]
 
 
 class _SingleJob:
@@ -154,6 +147,7 @@ class Submitter:
         self._related_workers: set[Pid] = set()
         self._plain_calls: dict[int, trio.CancelScope] = {}  # By attempt.
         self._is_closed = False
+        self.timers = Timers()  # A new timer takes effect at the next `step`.
 
         # This submitter's share of the node's counters.
         self._reported_waiting_jobs = 0
@@ -175,38 +169,20 @@ class Submitter:
         """Describe the waiting jobs."""
         return self._dispatcher.backlog.report(trio.current_time())
 
-    async def run(
-        self,
-        argument: Any,
-        policy: RetryPolicy,
-        *,
-        shape: Hashable = None,
-        deadline: float = math.inf,
-        start_limit: StartLimit | None = None,
-    ) -> Job:
-        """Run one job. See `PendingJob` for ``shape`` and ``deadline``."""
+    async def run(self, argument: Any, policy: RetryPolicy) -> Job:
+        """Run one job."""
         await trio.lowlevel.checkpoint_if_cancelled()
         caller = _SingleJob()
         job = self.create_job(caller, None, argument, policy)
-        job.shape = shape
-        job.deadline = deadline
 
         if self._level is Level.TOP:
-            return await self._wait_for(job, caller, start_limit)
+            return await self._wait_for(job, caller)
         async with slot_released():
-            return await self._wait_for(job, caller, start_limit)
+            return await self._wait_for(job, caller)
 
-    async def _wait_for(
-        self, job: PendingJob, caller: _SingleJob, start_limit: StartLimit | None
-    ) -> Job:
+    async def _wait_for(self, job: PendingJob, caller: _SingleJob) -> Job:
         try:
-            self._dispatcher.add(job, trio.current_time())
-            self.step()
-            if start_limit is not None:
-                with trio.move_on_at(start_limit.deadline):
-                    await caller.done.wait()
-                    return caller.result
-                self.shed(job, start_limit.create_error())
+            self.submit(job)
             await caller.done.wait()
         except BaseException:
             self.cancel(job)
@@ -229,6 +205,14 @@ class Submitter:
         """Queue a job. The next call of `step` tries to send it."""
         self._dispatcher.add(job, trio.current_time())
         self._endpoint.wake()
+
+    def submit(self, job: PendingJob) -> None:
+        """Queue a job. Try to send it immediately, unless it has to wait behind others."""
+        if self._dispatcher.waiting:
+            self.add(job)
+        else:
+            self._dispatcher.add(job, trio.current_time())
+            self.step()
 
     def shed(self, job: PendingJob, error: Exception) -> None:
         """Fail a job with ``error`` as soon as it is certain that the job has never started."""
@@ -314,7 +298,8 @@ class Submitter:
         for message in self._endpoint.take_messages():
             self._handle_message(message, now)
 
-        self._endpoint.set_deadline(self._dispatcher.dispatch(now))
+        deadline = self._dispatcher.dispatch(now)
+        self._endpoint.set_deadline(min(deadline, self.timers.run_expired(now)))
         self._update_counters()
 
     def _on_job_end(self, job: PendingJob, was_waiting: bool) -> None:

@@ -33,6 +33,7 @@ from barnacle_trio._global.singletons import SingletonServer
 from barnacle_trio._jobs.bulk import Feeder, JobResults, open_jobs
 from barnacle_trio._jobs.submitter import retry_policy
 from barnacle_trio._names import NodeName
+from barnacle_trio._remote.call import Call
 from barnacle_trio._remote.function import RemoteFunction
 from barnacle_trio._remote.many import open_calls
 from barnacle_trio._remote.reading import open_stream
@@ -333,7 +334,8 @@ class Node:
           trio.ClosedResourceError: this node was closed.
         """
         self._runtime.check_loop()
-        return await self._runtime.caller.run(function, args, kwargs)
+        call = Call(self._runtime.caller, function, args, kwargs)
+        return call.result(await call.wait())
 
     @overload
     def run_many(

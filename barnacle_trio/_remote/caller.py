@@ -1,12 +1,11 @@
-"""Implements `Node.run`: submits the call of a remote function as a job."""
+"""What the calls of a node share: their submitters, and the connections that they need."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import trio
 
@@ -15,30 +14,23 @@ from barnacle_trio._errors import ConfigurationError, ConnectError, RemoteError
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.slots import submission_level
-from barnacle_trio._jobs.submitter import StartLimit, Submitter
+from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._names import NodeName
-from .binding import Shape
 from .directory import Directory
-from .function import CallOptions, Definition, RemoteFunction, definition_of, options_of
+from .function import CallOptions, Definition, definition_of
 from .host import Host
 from .legacy_streams import LegacyStreamServers
 from .protocol import STREAM_JOB_PREFIX
 from .statistics import FunctionStatistics
-from .tracing import end_span, record_worker, start_client_span
 from .versions import CallerDeclaration
 
-# A call counts as urgent as if its timeout were shorter by this fraction. The margin absorbs the
-# variation of run times and of the network.
-TIMEOUT_MARGIN = 0.1
 # The range of the delays, in seconds, between attempts to reach the node of waiting calls again.
 MIN_REDIAL_DELAY = 0.05
 MAX_REDIAL_DELAY = 0.5
 
-Submit: TypeAlias = Callable[[Definition, CallOptions, Any, Shape], Awaitable[Job]]
-
 
 class CallRoute:
-    """The submitters for the calls to one node, or to any node. ``with route:`` marks a use."""
+    """The submitters for the calls to one node, or to any node."""
 
     def __init__(self, caller: Caller, node: NodeName | None) -> None:
         self._caller = caller
@@ -47,14 +39,21 @@ class CallRoute:
         self._is_redialling = False
         self.users = 0
 
-    def __enter__(self) -> CallRoute:
+    def acquire(self) -> None:
+        """Keep the route open until `release` is called."""
         self.users += 1
-        return self
 
-    def __exit__(self, *_exc_info: object) -> None:
+    def release(self) -> None:
         self.users -= 1
         if self._node is not None:
             self._caller.release_route(self._node)
+
+    def __enter__(self) -> CallRoute:
+        self.acquire()
+        return self
+
+    def __exit__(self, *_exc_info: object) -> None:
+        self.release()
 
     def submitter(self, definition: Definition) -> Submitter:
         """Return the submitter through which the current task calls a function."""
@@ -151,75 +150,15 @@ class Caller:
         limits = self.host.processes.signals.limits
         return within_limits(limits, definition.signature.dump_request, args, kwargs)
 
-    async def run(
-        self,
-        function: RemoteFunction[..., Any],
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
-        submit: Submit | None = None,
-    ) -> Any:
-        """Call a function, and return its result; see `Node.run`.
-
-        ``submit`` replaces `submit_with_timeout`, which is the only step that needs a Trio task.
-        """
-        definition = call_definition(function, "run")
-        options = options_of(function)
-        request = self.dump_request(definition, args, kwargs)
-        shape = (len(args), *kwargs)
-
-        span = start_client_span(definition.name, request)
-        try:
-            job = await (submit or self.submit_with_timeout)(definition, options, request, shape)
-            record_worker(span, job.node)
-            result = load_result(definition, job, self.directory)
-        except BaseException as error:
-            end_span(span, error)
-            self.statistics.record_outcome(definition, error)
-            raise
-
-        end_span(span)
-        self.statistics.record_outcome(definition)
-        return result
-
-    async def submit(
-        self, definition: Definition, options: CallOptions, request: Any, shape: Shape = (0,)
-    ) -> Job:
-        """Run the job for a call, without converting anything or enforcing ``timeout``."""
-        now = trio.current_time()
-        deadline = job_deadline(options, now)
-        start_limit = None
-        if options.start_timeout < math.inf:
-            create_error = partial(self.directory.overloaded_error, definition, options)
-            start_limit = StartLimit(now + options.start_timeout, create_error)
-
-        if not self.is_connected(options.node):
-            await self.connect(definition, options)
-        with self.route(options.node) as route:
-            return await route.submitter(definition).run(
-                request, options.policy, shape=shape, deadline=deadline, start_limit=start_limit
-            )
-
     async def connect(self, definition: Definition, options: CallOptions) -> None:
-        """Connect to the node to which calls are restricted, within their ``start_timeout``."""
-        with trio.move_on_after(options.start_timeout):
+        """Connect to the node to which calls are restricted, within their timeouts."""
+        with trio.move_on_after(min(options.timeout, options.start_timeout)):
             await self.host.connect_peer(options.node or self.host.name)
             return
-        raise self.directory.overloaded_error(definition, options)
 
-    async def submit_with_timeout(
-        self, definition: Definition, options: CallOptions, request: Any, shape: Shape
-    ) -> Job:
-        """Like `submit`, but enforce ``timeout``."""
-        if options.timeout == math.inf:
-            return await self.submit(definition, options, request, shape)
-        with trio.move_on_after(options.timeout):
-            return await self.submit(definition, options, request, shape)
+        if options.start_timeout < options.timeout:
+            raise self.directory.overloaded_error(definition, options)
         raise self.directory.timeout_error(definition, options)
-
-
-def job_deadline(options: CallOptions, now: float) -> float:
-    """Return the `PendingJob.deadline` for a call that starts now."""
-    return now + options.timeout * (1 - TIMEOUT_MARGIN)
 
 
 def call_definition(function: object, method: str) -> Definition:

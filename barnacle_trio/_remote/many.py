@@ -53,10 +53,7 @@ async def _open_calls(
     feeder_class: Callable[..., CallFeeder],
 ) -> AsyncIterator[JobResults]:
     if not caller.is_connected(options.node):
-        with trio.move_on_after(options.timeout) as scope:
-            await caller.connect(definition, options)
-        if scope.cancelled_caught:
-            raise caller.directory.timeout_error(definition, options)
+        await caller.connect(definition, options)
 
     with caller.route(options.node) as route:
         get_submitter = partial(route.submitter, definition)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from functools import partial
 from typing import Any
 
 import trio
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._execution.thread_pool import DedicatedThread
+from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import payload_limits
 from barnacle_trio._jobs.worker import WorkerOptions, serve_worker
 from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS
@@ -18,6 +18,7 @@ from barnacle_trio._util.background import open_background
 from barnacle_trio.distribution._processes.gen_server import GenServer
 from barnacle_trio.etf import Pid
 from .binding import Binder
+from .call import CallJob
 from .caller import Caller
 from .function import CallOptions, Definition, RemoteFunction
 from .handler import Adapter, Served, prepare
@@ -96,7 +97,7 @@ class FunctionServer:
         async def call_by_erpc(*terms: Any) -> Any:
             # As a job, the call shares the function's slots with all other calls.
             request = definition.signature.erpc_request(terms)
-            job = await self._caller.submit(definition, on_this_node, request)
+            job = await CallJob(self._caller, definition, on_this_node, request).wait()
             return job.result
 
         with host.exposed.expose({(ERPC_MODULE, definition.name): call_by_erpc}):
@@ -117,7 +118,11 @@ class FunctionServer:
         slots = served.max_concurrent
         name = definition.wire_name
         executor = host.executors.create(served.handler, thread=thread)
-        submit = partial(self._caller.submit, definition, CallOptions(node=host.name))
+
+        async def submit(request: Any) -> Job:
+            return await CallJob(
+                self._caller, definition, CallOptions(node=host.name), request
+            ).wait()
 
         async with open_background("serve") as nursery:
             server = QueuedStreamServer(name, executor, nursery, host, slots=slots, submit=submit)

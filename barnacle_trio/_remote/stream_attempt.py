@@ -20,6 +20,7 @@ from barnacle_trio.distribution._processes.messaging import SHUTDOWN
 from barnacle_trio.distribution._processes.signals import locate
 from barnacle_trio.etf import Atom, Pid
 from .binding import Shape
+from .call import CallJob
 from .caller import Caller
 from .directory import NOPROC, group_of
 from .function import CallOptions, Definition
@@ -119,9 +120,9 @@ class StreamAttempt:
         request = {**self._request, READER: (self._inbox.pid, self._ref, *flow_options(limits))}
         try:
             with self._job_scope:
-                job = await self._caller.submit(
-                    self._definition, self._options, request, self._shape
-                )
+                job = await CallJob(
+                    self._caller, self._definition, self._options, request, self._shape
+                ).wait()
                 if self.reader is None:  # Otherwise, the server reports how the stream ends.
                     await self._handle_unstarted(job)
         except Exception as error:

@@ -23,6 +23,7 @@ from barnacle_trio._remote.reading import open_stream
 from barnacle_trio._strategy import AnyStrategy
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
+from ._call import BlockingCall
 from ._feeder import open_calls_from_thread
 from ._loop import LoopPerProcess
 from ._operation import Loop, Operation, iterate_blocking, run_blocking
@@ -120,12 +121,8 @@ class Client:
             function's own ``timeout`` expired.
           Exception: whatever `Node.run` raises.
         """
-
-        async def run(session: Session) -> Any:
-            with session.reachability.required(_needs_discovery(function)):
-                return await session.node.run(function, *args, **kwargs)
-
-        return run_blocking(self._loop(), run)
+        call = BlockingCall(self._loops.get(), needs_discovery=_needs_discovery(function))
+        return call.run(function, args, kwargs)
 
     @overload
     def run_many(

@@ -6,13 +6,16 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
+from typing import Any
 
 import trio
 
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._node.serving_node import ServingNode, require_serving_node, serving_node
+from barnacle_trio._remote.function import RemoteFunction
 from ._client import Client
 from ._loop import WAKE_INTERVAL
+from ._operation import run_blocking
 from ._reachability import Reachability
 from ._session import Session
 
@@ -56,6 +59,11 @@ class _NodeClient(Client):
     def __init__(self, serving: ServingNode) -> None:
         self._serving = serving
         self._context = copy_context()
+
+    def run(self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Like `Client.run`, but in a task, which waits until the caller has its slot back."""
+        node = self._serving.node
+        return run_blocking(self._loop(), lambda _session: node.run(function, *args, **kwargs))
 
     def close(self) -> None:
         """Do nothing, because the node belongs to the program."""
@@ -121,7 +129,7 @@ class _AlwaysReachable(Reachability):
     """A node can call itself, so its calls never fail for want of a connection."""
 
     def __init__(self) -> None:
-        self._calls = set()
+        self._calls = {}
 
     @contextmanager
     def required(self, enabled: bool = True) -> Iterator[trio.CancelScope]:

@@ -40,15 +40,15 @@ _fork = threading.local()
 
 
 class LoopThread:
-    """A thread that runs one `Session`. All methods are for use by other threads."""
+    """A thread that runs one `Session`. Its methods are for use by other threads."""
 
     def __init__(self, open_session: OpenSession) -> None:
         self._open_session = open_session
         self._pid = os.getpid()
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
-        self._nursery: trio.Nursery | None = None
-        self._session: Session
+        self._nursery: trio.Nursery
+        self.session: Session | None = None  # For use in the loop. None once that is ending.
         self._error: Exception | None = None
         self._is_stopping = False
         self._is_ready = threading.Event()
@@ -91,17 +91,20 @@ class LoopThread:
 
         This does nothing if the loop is ending, so callers must watch `has_ended`.
         """
+        self.wait_until_ready()
+        context = callers_context()
+
+        def start() -> None:
+            if self.session is not None:
+                context.run(self._nursery.start_soon, function, self.session)
+
+        self.call_soon(start)
+
+    def wait_until_ready(self) -> None:
+        """Wait until the loop has a session, or has ended."""
         self.check_caller()
         while not self._is_ready.is_set() and not self.has_ended:
             self._is_ready.wait(WAKE_INTERVAL)
-
-        context = _callers_context()
-
-        def start() -> None:
-            if self._nursery is not None:
-                context.run(self._nursery.start_soon, function, self._session)
-
-        self.call_soon(start)
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call a function in the loop, unless the loop has ended."""
@@ -166,13 +169,13 @@ class LoopThread:
 
         with self._scope:
             async with self._open_session() as session, trio.open_nursery() as nursery:
-                self._session = session
+                self.session = session
                 self._nursery = nursery
                 self._is_ready.set()
                 try:
                     await trio.sleep_forever()
                 finally:
-                    self._nursery = None
+                    self.session = None
 
 
 class LoopPerProcess:
@@ -225,7 +228,8 @@ def closed_error() -> Exception:
     return trio.ClosedResourceError("this client was closed")
 
 
-def _callers_context() -> Context:
+def callers_context() -> Context:
+    """Return a copy of the context variables that a call takes into the loop."""
     context = copy_context()
     if _NODE_VARIABLES.isdisjoint(context):
         return context

@@ -84,22 +84,12 @@ class Operation:
     def receive(self) -> _Item | Outcome[Any]:
         """Wait for the next item or the outcome. Ctrl-C cancels the task."""
         try:
-            while isinstance(message := self._next_message(), _Request):
+            while isinstance(message := next_message(self.loop, self._messages), _Request):
                 message.function()
         except BaseException:
             self.cancel()
             raise
         return message
-
-    def _next_message(self) -> _Item | _Request | Outcome[Any]:
-        while True:
-            self.loop.check_caller()
-            has_ended = self.loop.has_ended
-            try:
-                return self._messages.get(not has_ended, WAKE_INTERVAL)
-            except Empty:
-                if has_ended:
-                    return Error(self.loop.end_error())
 
     async def _run(
         self, function: Callable[[Session], Awaitable[object]], session: Session
@@ -109,6 +99,18 @@ class Operation:
                 self.post(Value(await function(session)))
             except Exception as error:
                 self.post(Error(error))
+
+
+def next_message(loop: Loop, messages: SimpleQueue[T]) -> T | Error:
+    """Wait for a message from a loop. Return an error if the loop ends first."""
+    while True:
+        loop.check_caller()
+        has_ended = loop.has_ended
+        try:
+            return messages.get(not has_ended, WAKE_INTERVAL)
+        except Empty:
+            if has_ended:
+                return Error(loop.end_error())
 
 
 def run_blocking(loop: Loop, function: Callable[[Session], Awaitable[T]]) -> T:

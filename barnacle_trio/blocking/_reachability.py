@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 import trio
 
@@ -31,6 +30,8 @@ REFRESH_INTERVAL = 1.0
 FIRST_ROUND_TIMEOUT = 2.0
 MAX_DESCRIBED_PEERS = 10
 
+GiveUp: TypeAlias = Callable[[], object]
+
 
 class ClusterUnreachable(PeerUnreachable, TimeoutError):
     """A `Client` could not connect to any node in time. A retry may help.
@@ -47,13 +48,32 @@ class Reachability:
         self._barnacle = barnacle
         self._strategy = strategy
         self._timeout = timeout
-        self._calls: set[trio.CancelScope] = set()
+        self._calls: dict[GiveUp, float] = {}  # With the time of `watch`; the earliest is first.
         self._call_added = trio.lowlevel.ParkingLot()
         self._had_first_round = False
 
     @property
     def is_connected(self) -> bool:
         return bool(self._barnacle.nodes.value)
+
+    def watch(self, give_up: GiveUp) -> None:
+        """Call ``give_up`` if the client is without nodes for too long before `unwatch`."""
+        self._calls[give_up] = trio.current_time()
+        if self._call_added:
+            self._call_added.unpark_all()
+
+    def unwatch(self, give_up: GiveUp) -> None:
+        self._calls.pop(give_up, None)
+
+    def unreachable_error(self) -> ClusterUnreachable:
+        """Return the error for a call that was given up."""
+        return ClusterUnreachable(self._explain(f"within {self._timeout:g} s"))
+
+    def check_timeout(self, error: TimeoutError) -> None:
+        """If no node is connected, raise an error that explains why a call has timed out."""
+        if not self.is_connected:
+            kind = Overloaded if isinstance(error, Overloaded) else ClusterUnreachable
+            raise kind(self._explain("before the call timed out")) from error
 
     @contextmanager
     def required(self, enabled: bool = True) -> Iterator[trio.CancelScope]:
@@ -63,34 +83,30 @@ class Reachability:
             return
 
         with trio.CancelScope() as scope:
-            self._add(scope)
+            self.watch(scope.cancel)
             try:
                 yield scope
             except TimeoutError as error:
-                # The call's own timeout came first. Its caller needs the explanation just as much.
-                if self.is_connected:
-                    raise
-                kind = Overloaded if isinstance(error, Overloaded) else ClusterUnreachable
-                raise kind(self._explain("before the call timed out")) from error
+                self.check_timeout(error)
+                raise
             finally:
-                self._calls.discard(scope)
+                self.unwatch(scope.cancel)
 
         if scope.cancelled_caught:
-            raise ClusterUnreachable(self._explain(f"within {self._timeout:g} s"))
+            raise self.unreachable_error()
 
     @contextmanager
     def suspended(self, scope: trio.CancelScope) -> Iterator[None]:
         """Stop the clock of a `required` block, which is waiting for its caller and not a node."""
-        if scope not in self._calls:
+        if scope.cancel not in self._calls:
             yield
             return
 
-        self._calls.remove(scope)
-        scope.deadline = math.inf
+        self.unwatch(scope.cancel)
         try:
             yield
         finally:
-            self._add(scope)
+            self.watch(scope.cancel)
 
     async def refresh(self) -> None:
         """Run discovery, dial all nodes regardless of their backoff, and wait for the dials."""
@@ -116,25 +132,24 @@ class Reachability:
         while True:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._refresh_while_calls_wait)
+                nursery.start_soon(self._give_up_calls)
                 await nodes.wait_value(bool)
                 nursery.cancel_scope.cancel("a node is connected")
-                self._update_deadlines()
 
             await nodes.wait_value(lambda connected: not connected)
-            self._update_deadlines()
 
-    def _add(self, scope: trio.CancelScope) -> None:
-        self._calls.add(scope)
-        if not self.is_connected:
-            scope.deadline = self._deadline()
-            self._call_added.unpark()
+    async def _give_up_calls(self) -> None:
+        lost_at = trio.current_time()
+        while True:
+            if not self._calls:
+                await self._call_added.park()
+                continue
 
-    def _deadline(self) -> float:
-        return math.inf if self.is_connected else trio.current_time() + self._timeout
-
-    def _update_deadlines(self) -> None:
-        for scope in self._calls:
-            scope.deadline = self._deadline()
+            give_up, since = next(iter(self._calls.items()))
+            await trio.sleep_until(max(since, lost_at) + self._timeout)
+            if self._calls.get(give_up) == since:
+                self.unwatch(give_up)
+                give_up()
 
     async def _refresh_while_calls_wait(self) -> None:
         # The barnacle's own poll interval and backoff can be longer than a call may wait.
