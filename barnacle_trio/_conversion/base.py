@@ -10,8 +10,6 @@ from barnacle_trio.etf import Atom, Map
 
 Style: TypeAlias = Literal["elixir", "gleam"]
 Convert: TypeAlias = Callable[[Any], Any]
-ConvertList: TypeAlias = Callable[[list[Any]], list[Any] | None]
-"""Converts all items of a list, or returns None if they must be converted one by one."""
 
 Shape: TypeAlias = tuple[Any, ...]
 """A set of terms: ``(Atom,)`` is every atom, and ``(Atom, Atom("ok"))`` is one of them.
@@ -40,8 +38,6 @@ class Conversion:
       fields: the fields of a record that is sent as a map.
       dump_key: replaces ``dump`` for the keys of a dict.
       load_key: replaces ``load`` for the keys of a dict.
-      dump_list: a faster ``dump`` for many values. `dataclasses.replace` does not keep it.
-      load_list: the same for ``load``.
     """
 
     name: str
@@ -56,8 +52,6 @@ class Conversion:
     fields: Mapping[str, Conversion] = field(default_factory=dict)
     dump_key: Convert | None = None
     load_key: Convert | None = None
-    dump_list: ConvertList | None = field(default=None, init=False)
-    load_list: ConvertList | None = field(default=None, init=False)
 
     def all_shapes(self) -> set[Shape]:
         return set(self.shapes).union(*(delegate.all_shapes() for delegate in self.delegates))
@@ -73,6 +67,9 @@ class Resolver(Protocol):
 
     def for_fields(self, *, checks_constraints: bool) -> Resolver:
         """Return the resolver for the fields of a record, which may check constraints itself."""
+
+    def is_in_recursive_type(self) -> bool:
+        """Return whether a conversion that is still being created was needed for itself."""
 
     def when_resolved(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when all conversions that `resolve` has returned are complete."""

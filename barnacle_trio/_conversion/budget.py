@@ -26,15 +26,22 @@ _MIN_REUSED_ELEMENTS = 1000
 
 
 class _Budget:
-    """The state of converting one message."""
+    """The state of converting one message. `within_limits` fills it in, to save a call."""
 
-    __slots__ = ("bytes", "elements", "finished", "in_progress", "limits")
+    __slots__ = ("bytes", "elements", "limits", "references")
 
-    def __init__(self, limits: Limits) -> None:
-        self.limits = limits
-        self.elements = limits.max_elements  # What remains.
-        self.bytes = limits.max_bytes
-        # The keys are a ``dump`` function and the id of a value.
+    limits: Limits
+    elements: int  # What remains.
+    bytes: int
+    references: _References | None  # Only recursive types need them.
+
+
+class _References:
+    """The values that `tracking_references` has seen, by their ``dump`` function and their id."""
+
+    __slots__ = ("finished", "in_progress")
+
+    def __init__(self) -> None:
         self.in_progress: set[tuple[object, int]] = set()
         # The value, which keeps its id in use; its term; and the elements and bytes of the term.
         self.finished: dict[tuple[object, int], tuple[Any, Any, int, int]] = {}
@@ -49,7 +56,12 @@ def within_limits(limits: Limits, function: Callable[..., T], /, *args: Any) -> 
     Raises:
       EncodeError: the terms together exceed the limits.
     """
-    token = current_budget.set(_Budget(limits))
+    budget = _Budget()
+    budget.limits = limits
+    budget.elements = limits.max_elements
+    budget.bytes = limits.max_bytes
+    budget.references = None
+    token = current_budget.set(budget)
     try:
         return function(*args)
     finally:
@@ -95,23 +107,27 @@ def tracking_references(dump: Callable[[Any], Any]) -> Callable[[Any], Any]:
         if budget is None:
             return within_limits(NO_LIMITS, tracked_dump, value)
 
+        seen = budget.references
+        if seen is None:
+            seen = budget.references = _References()
+
         key = (dump, id(value))
-        if key in budget.in_progress:
+        if key in seen.in_progress:
             raise ConversionError("the value contains itself")
-        if budget.finished and key in budget.finished:
-            _value, term, elements, size = budget.finished[key]
+        if seen.finished and key in seen.finished:
+            _value, term, elements, size = seen.finished[key]
             spend_elements(elements)
             spend_bytes(size)
             return term
 
         elements, size = budget.elements, budget.bytes
-        budget.in_progress.add(key)
+        seen.in_progress.add(key)
         try:
             term = dump(value)
         finally:
-            budget.in_progress.discard(key)
+            seen.in_progress.discard(key)
         if elements - budget.elements >= _MIN_REUSED_ELEMENTS:
-            budget.finished[key] = (value, term, elements - budget.elements, size - budget.bytes)
+            seen.finished[key] = (value, term, elements - budget.elements, size - budget.bytes)
         return term
 
     return tracked_dump

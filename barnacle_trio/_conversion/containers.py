@@ -11,7 +11,7 @@ from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom, EncodeError, Map
 from .base import STRUCT, Conversion, Convert, Resolver, is_map, is_struct
 from .budget import counted, spend_elements
-from .columns import convert_items, dump_column, load_column
+from .columns import convert_items
 from .errors import ConversionError, mismatch
 from .hints import class_of, name_of
 from .subclasses import as_exactly
@@ -143,13 +143,12 @@ def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) ->
     cls, name = class_of(annotation), name_of(annotation)
 
     def dump(value: Any) -> list[Any]:
-        values = counted(_require(cls, value))
-        return dump_column(item, values) or convert_items(item.dump, values)
+        return convert_items(item.dump, counted(_require(cls, value)), item.unchanged)
 
     def load(term: Any) -> Any:
         if type(term) not in (list, arrives_as):
             raise mismatch(name, term)
-        items = load_column(item, term) or convert_items(item.load, term)
+        items = convert_items(item.load, term, item.unchanged)
         return items if arrives_as is list else arrives_as(items)
 
     return Conversion(name, dump, load, {arrives_as}, {(list,)}, {arrives_as})

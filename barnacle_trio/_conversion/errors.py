@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from decimal import Decimal
 from itertools import islice
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 from uuid import UUID
 
 from barnacle_trio._errors import BarnacleError
@@ -73,12 +73,17 @@ def call_user_code(name: str, function: Callable[..., Any], /, *args: Any) -> An
     """Call a constructor or a user's conversion, and raise its exception as `ConversionError`."""
     try:
         return function(*args)
-    except RecursionError:
-        raise
     except Exception as error:
-        if isinstance(error, getattr(sys.modules.get("pydantic_core"), "ValidationError", ())):
-            raise rejected_by_pydantic(name, error) from None
-        raise rejected(name, error, args) from error
+        raise_rejected(name, error, args)
+
+
+def raise_rejected(name: str, error: Exception, inputs: object) -> NoReturn:
+    """Raise the error for an exception from user code that has received ``inputs``."""
+    if isinstance(error, RecursionError):
+        raise error
+    if isinstance(error, getattr(sys.modules.get("pydantic_core"), "ValidationError", ())):
+        raise rejected_by_pydantic(name, error) from None
+    raise rejected(name, error, inputs) from error
 
 
 def rejected(name: str, error: Exception, inputs: object) -> ConversionError:

@@ -106,14 +106,16 @@ def _inspect_dataclass(annotation: Any) -> RecordClass:
         parameters = {name: aliases[name] for name in parameters}
     else:
         _check_parameters(cls, parameters)
+    is_custom = _has_custom_assignment(cls, fields)
+    takes_args = not is_pydantic and not is_custom and _takes_in_order(cls, fields)
     return RecordClass(
         cls.__name__,
         {cls},
         fields,
         _constructor(cls, fields, parameters),
-        may_change_fields=hasattr(cls, "__post_init__") or _has_custom_assignment(cls, fields),
+        may_change_fields=hasattr(cls, "__post_init__") or is_custom,
         checks_constraints=is_pydantic,
-        create_from_args=cls if not is_pydantic and _takes_in_order(cls, fields) else None,
+        create_from_args=cls if takes_args else None,
     )
 
 

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
-from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio.etf import Atom, Map
-from .base import MISSING, Conversion, Resolver, decoded_atom, shape_of
+from barnacle_trio.etf import _speed as compiled
+from .base import MISSING, Conversion, Convert, Resolver, decoded_atom, shape_of
 from .budget import spend_elements
-from .columns import dump_records, load_records
 from .defaults import needs_none, or_none
-from .errors import ConversionError, call_user_code, mismatch
+from .errors import ConversionError, call_user_code, mismatch, raise_rejected
 from .hints import name_of, replace_self
 from .rebuilding import refusing_changes
 from .record_classes import RecordClass, inspect_record
+from .scalars import USUAL_INPUTS
 from .subclasses import as_exactly
+
+# How a field is converted in one direction: its name, its key in a map, `Conversion.unchanged`, the
+# function, and a class that the compiled loop converts without calling the function.
+_FieldStep: TypeAlias = tuple[str, Any, type | None, Convert, type | None]
 
 
 def record_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -35,7 +39,9 @@ def record_conversion(annotation: Any, resolver: Resolver) -> Conversion:
     if resolver.style == "gleam":
         conversion = _tuple_conversion(record, conversions)
     else:
-        conversion = _map_conversion(record, conversions, nullable)
+        # Compiled code uses the C stack, which a deeply nested value could overflow.
+        may_compile = not resolver.is_in_recursive_type()
+        conversion = _map_conversion(record, conversions, nullable, may_compile=may_compile)
     return refusing_changes(conversion) if record.may_change_fields else conversion
 
 
@@ -67,17 +73,23 @@ def root_model_conversion(cls: Any, resolver: Resolver) -> Conversion:
 
 
 def _map_conversion(
-    record: RecordClass, conversions: dict[str, Conversion], nullable: set[str]
+    record: RecordClass,
+    conversions: dict[str, Conversion],
+    nullable: set[str],
+    *,
+    may_compile: bool,
 ) -> Conversion:
     """``nullable`` has the names of fields such as ``x: str = None``."""
     # These loops run for every field of every record, so they look up as little as possible.
     classes, get, check = record.classes, record.get, record.check
     required = {field.name for field in record.fields if field.is_required}
-    dumps, loads = [], []
+    dumps: list[_FieldStep] = []
+    loads: list[_FieldStep] = []
     for name, declared in conversions.items():
         conversion = or_none(declared) if name in nullable else declared
-        dumps.append((name, decoded_atom(name), conversion.unchanged, conversion.dump))
-        loads.append((name, decoded_atom(name), conversion.unchanged, conversion.load))
+        key, unchanged = decoded_atom(name), conversion.unchanged
+        for steps, convert in ((dumps, conversion.dump), (loads, conversion.load)):
+            steps.append((name, key, unchanged, convert, USUAL_INPUTS.get(convert)))
 
     def dump(value: Any) -> dict[Any, Any]:
         if type(value) not in classes:
@@ -87,7 +99,7 @@ def _map_conversion(
 
         term = {}
         try:
-            for name, key, unchanged, dump_field in dumps:
+            for name, key, unchanged, dump_field, _ in dumps:
                 item = get(value, name, MISSING)
                 if type(item) is unchanged:
                     term[key] = item
@@ -107,7 +119,7 @@ def _map_conversion(
 
         values = {}
         try:
-            for name, key, unchanged, load_field in loads:
+            for name, key, unchanged, load_field, _ in loads:
                 item = term[key] if key in term else get_by_text_key(term, name)
                 if type(item) is unchanged:
                     values[name] = item
@@ -123,10 +135,14 @@ def _map_conversion(
         return call_user_code(record.name, record.create, values)
 
     conversion = Conversion(record.name, dump, load, classes, {(dict,)}, fields=conversions)
-    # Columns need fields, and a way to read them that cannot raise `ConversionError`.
-    if conversions and not nullable and get in (getattr, dict.get):
-        conversion.dump_list = partial(dump_records, record, conversions)
-        conversion.load_list = partial(load_records, record, conversions)
+    if may_compile and get in (getattr, dict.get):
+        conversion.dump = compiled.record_dumper(
+            dump, dumps, record, ConversionError, spend_elements
+        )
+    if may_compile and not nullable:
+        conversion.load = compiled.record_loader(
+            load, loads, record, ConversionError, raise_rejected
+        )
     return conversion
 
 

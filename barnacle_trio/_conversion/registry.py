@@ -91,7 +91,7 @@ class _Resolver:
         self.style = style
         self._checks_constraints = True
         self._conversions: dict[tuple[Any, bool], Conversion] = {}
-        self._seen_again: set[Conversion] = set()
+        self._unfinished: dict[Conversion, bool] = {}  # Whether each was needed for itself.
         self._callbacks: list[Callable[[], None]] = []
 
     def resolve_completely(self, annotation: Any) -> Conversion:
@@ -104,6 +104,9 @@ class _Resolver:
                 f"{name_of(annotation)} is infinitely recursive or nested too deeply"
             ) from None
         return conversion
+
+    def is_in_recursive_type(self) -> bool:
+        return any(self._unfinished.values())
 
     def when_resolved(self, callback: Callable[[], None]) -> None:
         self._callbacks.append(callback)
@@ -125,7 +128,8 @@ class _Resolver:
             return create(annotation, self)
         key = (annotation, self._checks_constraints)
         if key in self._conversions:
-            self._seen_again.add(self._conversions[key])
+            if self._conversions[key] in self._unfinished:
+                self._unfinished[self._conversions[key]] = True
             return self._conversions[key]
 
         # A recursive type finds this placeholder, whose functions call their later replacements.
@@ -135,12 +139,12 @@ class _Resolver:
             load=lambda term: conversion.load(term),
         )
         self._conversions[key] = conversion
+        self._unfinished[conversion] = False
         created = create(annotation, self)
         for field in dataclasses.fields(Conversion):
             setattr(conversion, field.name, getattr(created, field.name))
-        if conversion in self._seen_again:  # It was needed for its own creation.
+        if self._unfinished.pop(conversion):
             conversion.dump = tracking_references(conversion.dump)
-            conversion.dump_list = conversion.load_list = None
         return conversion
 
 

@@ -13,7 +13,7 @@ from uuid import UUID
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Atom, BitString, Export, Fun, Pid, Port, Reference
-from .base import Conversion, Resolver, Shape, decoded_atom
+from .base import Conversion, Convert, Resolver, Shape, decoded_atom
 from .budget import MIN_COUNTED_BYTES, spend_bytes
 from .errors import ConversionError, mismatch, wrong_class
 from .hints import imported_class, is_subclass
@@ -185,6 +185,14 @@ def path_conversion(cls: type[PurePath], _resolver: Resolver) -> Conversion:
 
     return Conversion(cls.__name__, dump, load, {concrete_class}, {(bytes,)})
 
+
+# The usual class of the input of each function that columns and compiled loops can do without.
+USUAL_INPUTS: dict[Convert, type] = {
+    dump_str: str,
+    load_str: bytes,
+    dump_float: float,
+    load_float: float,
+}
 
 CONVERSIONS: dict[Any, Conversion] = {
     NoneType: Conversion("None", _check_none, _check_none, {NoneType}, {(NoneType,)}),

@@ -1,6 +1,8 @@
-"""Long lists, which are converted by columns, give the results and the errors of single values."""
+"""Columns of scalars, and the compiled loops over fields, behave like the plain Python loops."""
 
 import math
+import subprocess
+import sys
 from dataclasses import dataclass, field
 from typing import Annotated, TypedDict
 
@@ -10,9 +12,9 @@ import pytest
 from annotated_types import Gt
 
 from barnacle_trio import Atom, ConversionError, from_term, to_term
-from barnacle_trio._conversion import columns
+from barnacle_trio._conversion import columns, registry
 from barnacle_trio._conversion.api import converter_for, within_limits
-from barnacle_trio.etf import EncodeError, Limits
+from barnacle_trio.etf import EncodeError, Limits, _speed
 from tests.conversion.values import Order, Pair, Point, atom_map, dump_error, load_error
 
 LENGTH = columns.MIN_COLUMN_LENGTH
@@ -46,6 +48,30 @@ class Normalized:
         self.name += "!"
 
 
+@dataclass
+class KeywordsOnly:
+    number: int
+
+    def __new__(cls, **_fields):
+        return super().__new__(cls)
+
+
+@dataclass
+class Positive:
+    number: int
+    secret: str = "hunter2"
+
+    def __post_init__(self):
+        if self.number < 0:
+            raise ValueError(f"{self.number} is negative, and the secret is {self.secret}")
+
+
+@dataclass
+class Nullable:
+    name: str = None
+    price: float | None = None
+
+
 @attrs.define
 class Checked:
     number: int = attrs.field(validator=attrs.validators.gt(0))
@@ -76,6 +102,9 @@ CASES = [
     (Row, ROW, [None, SpecialRow(1, "a", 0.5), Row.__new__(Row)]),
     *((Row, ROW, [Row(**vars(ROW) | {name: odd}) for odd in ODD_SCALARS]) for name in vars(ROW)),
     (Reordered, Reordered(2, first=1), []),
+    (KeywordsOnly, KeywordsOnly(number=1), []),
+    (Positive, Positive(1), []),
+    (Nullable, Nullable(), [Nullable(odd, odd) for odd in ODD_SCALARS]),
     (Checked, Checked(1), []),
     (Point, Point(1, 2), []),
     (Pair, Pair(1), [(1, "a")]),
@@ -92,12 +121,18 @@ def outcome(convert, items, annotation):
         return str(error)
 
 
+PYTHON_CONVERSIONS = {}
+
+
 def assert_same_as_one_by_one(monkeypatch, convert, usual, odd, annotation):
     items = [*[usual] * LENGTH, odd, usual]
-    by_columns = outcome(convert, items, annotation)
+    fast = outcome(convert, items, annotation)
     with monkeypatch.context() as patch:
         patch.setattr(columns, "MIN_COLUMN_LENGTH", math.inf)
-        assert by_columns == outcome(convert, items, annotation)
+        patch.setattr(registry, "_cache", PYTHON_CONVERSIONS)
+        patch.setattr(_speed, "record_dumper", lambda dump, *_: dump)
+        patch.setattr(_speed, "record_loader", lambda load, *_: load)
+        assert fast == outcome(convert, items, annotation)
 
 
 @pytest.mark.parametrize(("annotation", "usual", "odd_values"), CASES)
@@ -148,3 +183,30 @@ def test_checks_around_a_record_still_apply():
 def test_limits_stop_the_conversion(limits):
     with pytest.raises(EncodeError):
         within_limits(limits, converter_for(list[Row]).dump, [Row(1, "x" * 99, 0.5)] * 100)
+
+
+DEEP_RECORDS = """
+import sys, threading
+from dataclasses import dataclass
+from barnacle_trio import from_term, to_term
+
+@dataclass
+class Link:
+    next: "Link | None"
+
+def convert():
+    link = None
+    for _ in range(2000):
+        link = Link(link)
+    print(type(from_term(to_term(link, Link), Link)).__name__)
+
+to_term(Link(None), Link)
+sys.setrecursionlimit(100_000)
+threading.stack_size(256 * 1024)
+threading.Thread(target=convert).start()
+"""
+
+
+def test_deeply_nested_records_fit_into_a_small_stack():
+    result = subprocess.run([sys.executable, "-c", DEEP_RECORDS], capture_output=True, text=True)
+    assert (result.returncode, result.stdout) == (0, "Link\n"), result.stderr
