@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 
-from .fair_queue import DeadlineQueue
+from .fair_queue import FairQueue
 from .pending import PendingJob, WorkerLink
 from .protocol import BacklogReport
 
@@ -15,13 +14,13 @@ class Backlog:
     """Decides which waiting job goes next.
 
     Retried jobs come first, but for a while they are only given to a worker other than their last.
-    The other jobs wait in a `DeadlineQueue`.
+    The other jobs wait in a `FairQueue`.
     """
 
     def __init__(self) -> None:
-        self._queue: DeadlineQueue[object, PendingJob] = DeadlineQueue()
+        self._queue: FairQueue[object, PendingJob] = FairQueue()
         self._retries: dict[PendingJob, float] = {}  # When each may go to its last worker again.
-        self._shapes: Counter[Hashable] = Counter()
+        self._shapes: dict[Hashable, int] = {}  # The number of jobs of each shape.
         self._latest_deadline = -math.inf
         self.length = 0
         self._jobs_that_may_go_ahead = 0
@@ -36,19 +35,19 @@ class Backlog:
     def add(self, job: PendingJob, *, first: bool = False) -> None:
         """Queue a job, at the front of its lane if ``first`` is true."""
         self._queue.add(job.lane, job, first=first)
-        self._count(job, 1)
+        self._count_added(job)
 
     def add_retry(self, job: PendingJob, release_at: float) -> None:
         """Queue a job that must not go to its last worker before ``release_at``."""
         self._retries[job] = release_at
         self.next_release = min(self.next_release, release_at)
-        self._count(job, 1)
+        self._count_added(job)
 
     def remove(self, job: PendingJob) -> bool:
         """Remove a job, and return whether it was waiting."""
         if not self._queue.discard(job.lane, job) and self._retries.pop(job, None) is None:
             return False
-        self._count(job, -1)
+        self._count_removed(job)
         return True
 
     def take(self, job: PendingJob, now: float) -> None:
@@ -116,17 +115,23 @@ class Backlog:
         oldest = min((job.queued_at for job in candidates), default=now)
         return BacklogReport(self.length, oldest, self.latest_deadline, self.abandoned)
 
-    def _count(self, job: PendingJob, change: int) -> None:
-        self.length += change
-        if job.may_go_ahead:
-            self._jobs_that_may_go_ahead += change
-        self._shapes[job.shape] += change
-        if change > 0:
-            self._latest_deadline = max(self._latest_deadline, job.deadline)
-        elif not self._shapes[job.shape]:
-            self._shapes.pop(job.shape)
-            if not self.length:
-                self._latest_deadline = -math.inf
-
+    def _count_added(self, job: PendingJob) -> None:
+        self.length += 1
+        self._jobs_that_may_go_ahead += job.may_go_ahead
+        self._shapes[job.shape] = self._shapes.get(job.shape, 0) + 1
+        if job.deadline > self._latest_deadline:
+            self._latest_deadline = job.deadline
         if job.parent is not None:
-            job.parent.count_waiting(self, change)
+            job.parent.count_waiting(self, 1)
+
+    def _count_removed(self, job: PendingJob) -> None:
+        self.length -= 1
+        self._jobs_that_may_go_ahead -= job.may_go_ahead
+        if count := self._shapes[job.shape] - 1:
+            self._shapes[job.shape] = count
+        else:
+            del self._shapes[job.shape]
+        if not self.length:
+            self._latest_deadline = -math.inf
+        if job.parent is not None:
+            job.parent.count_waiting(self, -1)

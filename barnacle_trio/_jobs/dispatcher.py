@@ -5,17 +5,18 @@ from __future__ import annotations
 import itertools
 import math
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from barnacle_trio._errors import ProcessDown, copy_exception
-from barnacle_trio._names import NodeName
-from barnacle_trio.etf import Atom, Pid
+from barnacle_trio.etf import Atom
 from .averages import MovingAverage
 from .backlog import Backlog
 from .job import Job, JobTimeoutError
 from .pending import PendingJob, ReceivedGrant, WorkerLink
 from .protocol import ENTRY_BYTES, BacklogReport
+from .roster import Roster
 from .routing import Prober, Routing
 
 # An argument up to this size is offered to a worker that seems idle, which saves a round trip. It
@@ -101,12 +102,13 @@ class Dispatcher:
         self._is_nested = is_nested
         self._is_for_calls = is_for_calls
         self._max_offer_bytes = MAX_CALL_OFFER_BYTES if is_for_calls else MAX_JOB_OFFER_BYTES
-        self.workers: dict[Pid, WorkerLink] = {}
+        self.roster = Roster()
+        self.workers = self.roster.workers
         self.backlog = Backlog()
-        self.capacity = 0  # Of all workers together.
         self.submitted = 0
 
         self._routing = Routing(self.workers, prober, output.is_discovering)
+        self._grants: list[tuple[WorkerLink, ReceivedGrant]] = []  # Not answered yet.
         self._attempt_numbers = itertools.count(1)
         self._next_timeout = math.inf  # No attempt times out earlier.
         self._next_report = math.inf
@@ -115,11 +117,6 @@ class Dispatcher:
         self._plain_call_seconds = MovingAverage()
         # None while there are workers, and infinite once their absence was logged.
         self._next_worker_check: float | None = None
-
-    @property
-    def waiting(self) -> int:
-        """The number of jobs that are waiting to be sent to a worker."""
-        return self.backlog.length
 
     # -- callers ----------------------------------------------------------------------------------
 
@@ -161,29 +158,9 @@ class Dispatcher:
 
     # -- workers ----------------------------------------------------------------------------------
 
-    def set_workers(self, plain: Mapping[Pid, int], queued: Mapping[Pid, int]) -> None:
-        """Update the known workers from the two ``pg`` groups that workers join.
-
-        Both arguments map pids to numbers of slots. ``plain`` has all workers, and ``queued`` has
-        those that speak the job protocol.
-        """
-        members = {**plain, **queued}
-        for pid, worker in self.workers.items():
-            if pid not in members:
-                worker.is_member = False
-                worker.slots = 0
-
-        for pid, slots in members.items():
-            if pid not in self.workers:
-                node = NodeName(pid.node.name)
-                self.workers[pid] = WorkerLink(pid, node, has_queue=pid in queued)
-
-            worker = self.workers[pid]
-            if not worker.is_member:  # Its node has reconnected.
-                worker.is_member = True
-                worker.backoff_until = -math.inf
-            if not worker.is_closing:
-                worker.slots = slots
+    def granted(self, worker: WorkerLink, grant: ReceivedGrant) -> None:
+        """Take a worker's permission to send jobs."""
+        self._grants.append((worker, grant))
 
     def succeeded(
         self, worker: WorkerLink, attempt: int, value: Any, size: int, now: float
@@ -237,8 +214,7 @@ class Dispatcher:
 
     def closing(self, worker: WorkerLink, held: set[int]) -> None:
         """Stop using a worker that drains or stops, and requeue all but the jobs that it holds."""
-        worker.is_closing = True
-        worker.slots = 0
+        self.roster.set_closing(worker)
         self.returned(worker, [attempt for attempt in worker.attempts if attempt not in held])
 
     def worker_down(self, worker: WorkerLink, reason: Any, now: float) -> None:
@@ -247,7 +223,7 @@ class Dispatcher:
         worker.reported_deadline = math.inf
         worker.sends_ahead = False
         worker.has_replied = False
-        worker.grants.clear()
+        self._grants = [entry for entry in self._grants if entry[0] is not worker]
         self.back_off(worker, now, is_lost=True)
 
         for attempt in list(worker.attempts):
@@ -256,60 +232,62 @@ class Dispatcher:
     def back_off(self, worker: WorkerLink, now: float, *, is_lost: bool) -> None:
         """Stop choosing a worker for a while: briefly if it was busy, longer if it was lost."""
         delay = LOST_BACKOFF if is_lost else BUSY_BACKOFF * (1 + random.random())
-        worker.backoff_until = max(worker.backoff_until, now + delay)
+        self.roster.back_off(worker, now + delay)
 
     # -- decisions --------------------------------------------------------------------------------
 
     def dispatch(self, now: float) -> float:
         """Send jobs and reservations, and return the time at which to call this again."""
+        backlog = self.backlog
+        roster = self.roster
         if now >= self._next_timeout:
             self._time_out_attempts(now)
-        if now >= self.backlog.next_release:
-            self.backlog.release_retries(now)
+        if now >= backlog.next_release:
+            backlog.release_retries(now)
+        if roster.is_stale or now >= roster.next_return:
+            self._update_roster(now)
 
-        self._routing.recheck_at = deadline = math.inf
-        available = []
-        slots = capacity = 0
-        for worker in list(self.workers.values()):
-            if worker.grants:
-                self._answer_grants(worker, now)
+        self._routing.recheck_at = math.inf
+        if self._grants:
+            self._answer_grants(now)
+        if backlog.length:
+            self._send_without_grants(now)
+        if backlog.length:
+            self._reserve(roster.available, now)
 
-            if worker.backoff_until > now:
-                deadline = min(deadline, worker.backoff_until)
-            elif worker.slots:
-                available.append(worker)
-                slots += worker.slots
-                capacity += max(worker.slots, worker.capacity)
-            elif not worker.attempts and not worker.is_member:
-                del self.workers[worker.pid]
-                self._output.forget_worker(worker)
-        self.backlog.worker_slots = slots
-        self.capacity = capacity
+        next_check = math.inf if roster.available else self._check_for_workers(now)
+        if now >= self._next_report:
+            self._report_backlog(now)
+        if backlog.length and self._is_for_calls and self._next_report == math.inf:
+            self._next_report = now + REPORT_INTERVAL
 
-        if self.waiting:
-            self._send_without_grants(available, now)
-        if self.waiting:
-            self._reserve(available, now)
-
-        if available:
-            self._next_worker_check = None
-        else:
-            deadline = min(deadline, self._check_for_workers(now))
-        if self._is_for_calls:
-            deadline = min(deadline, self._report_periodically(available, now))
         return min(
-            deadline, self._next_timeout, self.backlog.next_release, self._routing.recheck_at
+            next_check,
+            self._next_report,
+            self._next_timeout,
+            self._routing.recheck_at,
+            backlog.next_release,
+            roster.next_return,
         )
 
-    def _answer_grants(self, worker: WorkerLink, now: float) -> None:
-        for grant in worker.grants:
+    def _update_roster(self, now: float) -> None:
+        for worker in self.roster.update(now, self._routing.is_silent):
+            self._output.forget_worker(worker)
+            self._grants = [entry for entry in self._grants if entry[0] is not worker]
+
+        self.backlog.worker_slots = self.roster.slots
+        if self.roster.available:
+            self._next_worker_check = None
+
+    def _answer_grants(self, now: float) -> None:
+        for worker, grant in self._grants:
             worker.max_bytes = grant.max_bytes
             jobs = self._take_for_grant(worker, grant, now) if worker.slots else []
             worker.reserved = self._demand(worker, now)
             if worker.reserved:
                 self._describe_demand(worker, now)
             self._output.send_jobs(worker, grant.number, jobs)
-        worker.grants.clear()
+        self._grants.clear()
 
     def _take_for_grant(
         self, worker: WorkerLink, grant: ReceivedGrant, now: float
@@ -342,43 +320,34 @@ class Dispatcher:
 
         return jobs
 
-    def _send_without_grants(self, available: list[WorkerLink], now: float) -> None:
+    def _send_without_grants(self, now: float) -> None:
         """Send jobs to the least busy workers, as long as those seem to have free slots."""
-        # A silent worker gets a job only by granting a turn. One that cannot grant turns gets jobs
-        # if all workers are silent.
-        responsive = [worker for worker in available if not self._routing.is_silent(worker)]
-        usable = responsive or [worker for worker in available if not worker.has_queue]
-        candidates = [worker for worker in usable if self._takes_offers(worker)]
-        if len(candidates) > 1:
-            random.shuffle(candidates)  # Otherwise all submitters would prefer the same worker.
+        excluded: set[WorkerLink] = set()
+        is_candidate = partial(self._takes_offers, excluded)
 
-        while candidates and self.waiting:
-            worker = min(candidates, key=_load)
+        while self.backlog.length and (worker := self.roster.least_busy(is_candidate)):
             job = self.backlog.next_for(worker, now, self._routing.filter_for(worker, now))
             if job is None or (worker.has_queue and not self._may_offer(job, worker)):
-                candidates.remove(worker)
-                continue
-
-            # The first reply says whether the worker fits. And a worker that drains before it has
-            # seen the session could not say that the call has not started.
-            if worker.has_queue and self._is_for_calls and not worker.has_replied:
-                candidates.remove(worker)
+                excluded.add(worker)
+            elif worker.has_queue and self._is_for_calls and not worker.has_replied:
+                # The first reply says whether the worker fits. And a worker that drains before it
+                # has seen the session could not say that the call has not started.
+                excluded.add(worker)
                 self._reserve([worker], now)
-                continue
-
-            self._begin_attempt(job, worker, now)
-            self._output.send_jobs(worker, None, [job])
-            if not self._takes_offers(worker):
-                candidates.remove(worker)
+            else:
+                self._begin_attempt(job, worker, now)
+                self._output.send_jobs(worker, None, [job])
 
     def _may_offer(self, job: PendingJob, worker: WorkerLink) -> bool:
         # A node drops a message that exceeds its limit, and the job would then wait for ever.
         max_bytes = min(self._max_offer_bytes, worker.max_bytes)
         return not job.needs_grant and len(job.payload) <= max_bytes
 
-    def _takes_offers(self, worker: WorkerLink) -> bool:
+    def _takes_offers(self, excluded: set[WorkerLink], worker: WorkerLink) -> bool:
+        if worker in excluded:
+            return False
         if worker.has_queue:
-            if self.waiting >= MIN_JOBS_TO_SHARE_TURNS and worker.capacity > worker.slots:
+            if self.backlog.length >= MIN_JOBS_TO_SHARE_TURNS and worker.capacity > worker.slots:
                 return False
             return not worker.reserved and len(worker.attempts) < worker.slots
         if self._is_nested:
@@ -399,7 +368,7 @@ class Dispatcher:
                 self._output.send_reserve(worker)
 
     def _demand(self, worker: WorkerLink, now: float) -> int:
-        if not worker.slots or not self.waiting:
+        if not worker.slots or not self.backlog.length:
             return 0
 
         limit = max(worker.slots, worker.capacity)
@@ -416,20 +385,15 @@ class Dispatcher:
         if not deadline - tolerance <= worker.reported_deadline <= deadline + tolerance:
             self._send_report(worker, self.backlog.report(now))
 
-    def _report_periodically(self, available: list[WorkerLink], now: float) -> float:
-        """Let workers show the length of the backlog. Return the time of the next report."""
-        if now >= self._next_report:
-            self._next_report = math.inf
-            report = self.backlog.report(now)
-            if report.length or self._reported != (0, report.abandoned):
-                for worker in available:
-                    if worker.has_queue:
-                        self._send_report(worker, report)
-                self._reported = (report.length, report.abandoned)
-
-        if self._next_report == math.inf and self.waiting:
-            self._next_report = now + REPORT_INTERVAL
-        return self._next_report
+    def _report_backlog(self, now: float) -> None:
+        """Let workers show the length of the backlog."""
+        self._next_report = math.inf
+        report = self.backlog.report(now)
+        if report.length or self._reported != (0, report.abandoned):
+            for worker in self.roster.available:
+                if worker.has_queue:
+                    self._send_report(worker, report)
+            self._reported = (report.length, report.abandoned)
 
     def _send_report(self, worker: WorkerLink, report: BacklogReport) -> None:
         worker.reported_deadline = report.deadline
@@ -445,7 +409,8 @@ class Dispatcher:
         worker.attempts[job.attempt] = job
         self.submitted += 1
 
-        self._next_timeout = min(self._next_timeout, now + job.policy.timeout)
+        if job.policy.timeout < math.inf:
+            self._next_timeout = min(self._next_timeout, now + job.policy.timeout)
         job.owner.job_sent(job)
 
     def _end_attempt(self, worker: WorkerLink, attempt: int) -> PendingJob | None:
@@ -459,6 +424,7 @@ class Dispatcher:
     def _cancel_attempt(self, worker: WorkerLink, attempt: int) -> None:
         self._output.send_cancel(worker, attempt)
         self._routing.suspect(worker)
+        self.roster.is_stale = True
 
     def _count_loss(
         self, job: PendingJob, worker: WorkerLink, error: Exception, now: float
@@ -510,7 +476,7 @@ class Dispatcher:
             return math.inf
         if self._next_worker_check is None:
             self._next_worker_check = now + NO_WORKER_WARNING_DELAY
-        if not self.waiting:
+        if not self.backlog.length:
             return math.inf
         if now < self._next_worker_check:
             return self._next_worker_check
@@ -538,7 +504,3 @@ def process_down(worker: WorkerLink, reason: Any) -> ProcessDown:
     if worker.is_closing and reason is _NOCONNECTION:
         error._hint = "it was shutting down, and its grace period ended or was cut short"
     return error
-
-
-def _load(worker: WorkerLink) -> float:
-    return len(worker.attempts) / worker.slots

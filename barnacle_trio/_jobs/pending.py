@@ -110,7 +110,6 @@ class WorkerLink:
     reserved: int = 0  # The number of ready jobs that was last announced to this worker.
     reported_deadline: float = math.inf  # From the last `BacklogReport` for this worker.
     sends_ahead: bool = False  # Whether the worker was invited to send advance grants.
-    grants: list[ReceivedGrant] = field(default_factory=list)
     attempts: dict[int, PendingJob] = field(default_factory=dict)
 
     def fit_for(self, shape: Hashable) -> Fit:

@@ -24,11 +24,13 @@ import itertools
 import math
 from collections import OrderedDict
 from collections.abc import Iterable
+from functools import partial
+from operator import attrgetter
 from typing import Any, Protocol
 
 from .averages import MovingAverage
 from .backpressure import Backpressure
-from .fair_queue import DeadlineQueue, FairQueue
+from .fair_queue import FairQueue
 from .pipeline import AHEAD_TIMEOUT, window_size
 from .protocol import Level
 from .queue_items import Grant, JobRequest, Lane, Reservation, Turn
@@ -108,7 +110,7 @@ class Scheduler:
         self._run_time = MovingAverage()  # Of one call of the job function.
         self._round_trip = MovingAverage()  # From a grant to its answer.
 
-        self._queue: DeadlineQueue[Lane, Reservation | JobRequest] = DeadlineQueue()
+        self._queue: FairQueue[Lane, Reservation | JobRequest] = FairQueue()
         self.queued_requests = 0
         self._queued_bytes = 0
         self._offers: list[JobRequest] = []  # Refused unless the next `schedule` starts them.
@@ -123,6 +125,7 @@ class Scheduler:
         self._call_deadlines: OrderedDict[JobRequest, float] = OrderedDict()
         self._ahead_deadlines: OrderedDict[JobRequest, float] = OrderedDict()
         self._stalled_nodes: OrderedDict[str, float] = OrderedDict()
+        self._next_expiry = math.inf  # No entry of these tables is due earlier.
 
     @property
     def capacity(self) -> int:
@@ -160,12 +163,14 @@ class Scheduler:
     def reserve(self, reservation: Reservation, demand: int) -> None:
         """Record how many jobs a submitter has ready."""
         self._stalled_nodes.pop(reservation.lane.node, None)
-        reservation.demand = max(0, min(demand, MAX_QUEUED_REQUESTS))
-        self._requeue(reservation)
+        if demand or reservation.demand:
+            reservation.demand = max(0, min(demand, MAX_QUEUED_REQUESTS))
+            self._requeue(reservation)
 
     def _requeue(self, reservation: Reservation) -> None:
-        # The jobs of an ordinary grant would overtake those that are sent ahead.
-        if reservation.demand and not reservation.overdue and not reservation.jobs_ahead:
+        # The jobs of an ordinary grant would overtake those that are on their way ahead.
+        needs_grant = reservation.demand and not (reservation.overdue or reservation.granted_ahead)
+        if needs_grant or reservation.sent_ahead:
             self._queue.add(reservation.lane, reservation)
         else:
             self._queue.discard(reservation.lane, reservation)
@@ -173,7 +178,8 @@ class Scheduler:
     def set_deadline(self, reservation: Reservation, deadline: float) -> None:
         """Record when the last of a submitter's ready jobs will have timed out."""
         reservation.deadline = deadline
-        self.reserve(reservation, reservation.demand)
+        self._stalled_nodes.pop(reservation.lane.node, None)
+        self._requeue(reservation)
 
     def answer(
         self, reservation: Reservation, number: int, requests: list[JobRequest], now: float
@@ -199,10 +205,7 @@ class Scheduler:
             return
 
         turn = grant.turn
-        for request in requests:
-            request.turn = turn
-        turn.requests += requests
-
+        self._assign(requests, turn)
         turn.grants.remove(grant)
         if not turn.grants:
             del self._grant_deadlines[turn]
@@ -250,20 +253,34 @@ class Scheduler:
                 self._send_grant(Grant(number, max_jobs, reservation, None, is_advance=True))
 
     def _accept_ahead(self, grant: Grant, requests: list[JobRequest], now: float) -> None:
+        """Keep jobs that were sent ahead. Their reservation waits in the queue for all of them."""
         reservation = grant.reservation
         reservation.granted_ahead -= grant.max_jobs
-        for request in requests:
-            if self._enqueue(request):
+        if requests and self._admit(requests):
+            for request in requests:
                 request.sent_ahead_for = reservation
                 reservation.sent_ahead[request] = None
                 self._ahead_deadlines[request] = now + AHEAD_TIMEOUT
+            self._next_expiry = min(self._next_expiry, now + AHEAD_TIMEOUT)
+        self._requeue(reservation)
+
+    def _take_ahead(self, reservation: Reservation, requests: list[JobRequest]) -> None:
+        """Remove jobs that were sent ahead from the queue."""
+        for request in requests:
+            del reservation.sent_ahead[request]
+            del self._ahead_deadlines[request]
+            self._queued_bytes -= request.size
+        self.queued_requests -= len(requests)
         self._requeue(reservation)
 
     # -- requests without a grant -----------------------------------------------------------------
 
-    def offer(self, request: JobRequest) -> None:
+    def offer(self, request: JobRequest, now: float) -> None:
         """Start a job if a slot is free for it, and refuse it otherwise."""
-        if self._enqueue(request):
+        has_rivals = self._queue.length or self._resuming.length or self._batch > 1
+        if not has_rivals and self._can_open_turn() and self._is_eligible(now, None, request.lane):
+            self._open_turn(request, now)
+        elif self._enqueue(request):
             self._offers.append(request)
 
     def add_name_call(self, request: JobRequest) -> None:
@@ -281,16 +298,16 @@ class Scheduler:
         """
         slot_expected_soon = now < self._last_progress + PID_CALL_TIMEOUT
         # The call must wait behind other submitters. Otherwise, they would get every free slot.
-        others_wait = len(self._queue) > len(self._pid_calls)
+        others_wait = self._queue.length > len(self._pid_calls)
         has_capacity = len(self._pid_calls) < self._slots * self._batch
         is_batched = self._batch > 1
 
         if not has_capacity or not (slot_expected_soon or others_wait or is_batched):
-            self.offer(request)
+            self.offer(request, now)
         elif self._enqueue(request):
             self._pid_calls.add(request)
             if not is_batched:  # Callers that poll can only fill a batch by waiting here.
-                self._call_deadlines[request] = now + PID_CALL_TIMEOUT
+                self._expire_at(self._call_deadlines, request, now + PID_CALL_TIMEOUT)
 
     def cancel(self, request: JobRequest) -> None:
         """Prevent a job from starting. This method does not stop a job that is already running."""
@@ -306,6 +323,7 @@ class Scheduler:
 
         self._is_draining = True
         requests = [item for item in self._queue if isinstance(item, JobRequest)]
+        requests += self._ahead_deadlines
         self._refuse_queued(request for request in requests if not self.accepts(request.lane))
 
     # -- running turns ----------------------------------------------------------------------------
@@ -359,8 +377,8 @@ class Scheduler:
         self._last_progress = now
         self._turn_deadlines.pop(turn, None)
         for queued in self._packed_turns:  # They could not run during this turn.
-            if self._turn_deadlines.pop(queued, None) is not None:
-                self._turn_deadlines[queued] = now + MAX_TURN_SECONDS
+            if queued in self._turn_deadlines:
+                self._expire_at(self._turn_deadlines, queued, now + MAX_TURN_SECONDS)
 
         # Submitters that arrived during the turn go before the ones that it served.
         for lane in turn.lanes:
@@ -379,16 +397,15 @@ class Scheduler:
 
     def schedule(self, now: float) -> float:
         """Assign free slots to waiting jobs, and return the time at which to call this again."""
-        self._expire(now)
-        self._start_ready(now)
+        if now >= self._next_expiry:
+            self._expire(now)
+        if self._ready:
+            self._start_ready(now)
 
-        while self._resuming and (turn := self._resuming.peek(self._has_slot_for)) is not None:
+        while self._resuming.length and (turn := self._resuming.peek(self._has_slot_for)):
             self._resume_now(turn)
 
-        while self._queue and self._can_open_turn():
-            item = self._choose(now)
-            if item is None:
-                break
+        while self._queue.length and self._can_open_turn() and (item := self._choose(now)):
             self._open_turn(item, now)
             self._start_ready(now)
 
@@ -398,14 +415,8 @@ class Scheduler:
             self._refuse_queued(self._offers)
             self._offers = []
 
-        return min(
-            _earliest(self._grant_deadlines),
-            _earliest(self._turn_deadlines),
-            _earliest(self._call_deadlines),
-            _earliest(self._ahead_deadlines),
-            _earliest(self._stalled_nodes),
-            self._paused_until(now) or math.inf,
-        )
+        paused_until = self._paused_until(now)
+        return self._next_expiry if paused_until is None else min(self._next_expiry, paused_until)
 
     def _can_open_turn(self) -> bool:
         if self._turn_size.is_serial and sum(self._packed_turns.values()) >= self.capacity:
@@ -414,44 +425,49 @@ class Scheduler:
 
     def _choose(self, now: float, level: Level | None = None) -> Reservation | JobRequest | None:
         """Return what gets the next free slot, or joins a turn at ``level``."""
-        is_paused = level is None and self._paused_until(now) is not None
-
-        def is_eligible(lane: Lane) -> bool:
-            if is_paused and lane.level is Level.TOP:
-                return False
-            return level in (None, lane.level) and self._is_eligible(lane)
-
-        return self._queue.choose(now + self.min_time_left, is_eligible)
+        return self._queue.choose(now + self.min_time_left, partial(self._is_eligible, now, level))
 
     def _paused_until(self, now: float) -> float | None:
         return None if self._backpressure is None else self._backpressure.paused_until(now)
 
+    def _expire_at(self, deadlines: OrderedDict[Any, float], key: Any, deadline: float) -> None:
+        deadlines[key] = deadline
+        deadlines.move_to_end(key)
+        self._next_expiry = min(self._next_expiry, deadline)
+
     def _expire(self, now: float) -> None:
-        for turn in _pop_due(self._grant_deadlines, now):
+        for turn in _due(self._grant_deadlines, now):
+            del self._grant_deadlines[turn]
             for grant in turn.grants:
                 self._mark_overdue(grant, now)
             turn.grants.clear()
             self._ready.append(turn)
 
-        for turn in _pop_due(self._turn_deadlines, now):
+        for turn in _due(self._turn_deadlines, now):
+            del self._turn_deadlines[turn]
             self._output.shorten_turn(turn)
 
-        if self._call_deadlines:
-            self._refuse_queued(_pop_due(self._call_deadlines, now))
-        if self._ahead_deadlines:
-            self._refuse_queued(_pop_due(self._ahead_deadlines, now))
-        _pop_due(self._stalled_nodes, now)
+        self._refuse_queued(_due(self._call_deadlines, now) + _due(self._ahead_deadlines, now))
+        for node in _due(self._stalled_nodes, now):
+            del self._stalled_nodes[node]
+
+        self._next_expiry = min(
+            _earliest(self._grant_deadlines),
+            _earliest(self._turn_deadlines),
+            _earliest(self._call_deadlines),
+            _earliest(self._ahead_deadlines),
+            _earliest(self._stalled_nodes),
+        )
 
     def _mark_overdue(self, grant: Grant, now: float) -> None:
         grant.turn = None
         reservation = grant.reservation
         reservation.overdue += 1
-        self._queue.discard(reservation.lane, reservation)
+        self._requeue(reservation)
 
         # Skip the whole node: a frozen Elixir node has one reservation for each waiting process,
         # and each of them would occupy a slot until its grant timed out.
-        self._stalled_nodes[reservation.lane.node] = now + STALL_BACKOFF
-        self._stalled_nodes.move_to_end(reservation.lane.node)
+        self._expire_at(self._stalled_nodes, reservation.lane.node, now + STALL_BACKOFF)
 
     def _open_turn(self, first: Reservation | JobRequest, now: float) -> None:
         """Occupy a slot with a new turn, and assign queued jobs or grants to that turn."""
@@ -459,39 +475,44 @@ class Scheduler:
         if self._backpressure is not None and turn.level is Level.TOP:
             self._backpressure.record_progress(now)
 
-        vacancies = self._batch
         item: Reservation | JobRequest | None = first
+        size = 0
         while item is not None:
-            if isinstance(item, Reservation):
-                vacancies -= self._grant(item, turn, vacancies)
+            if isinstance(item, JobRequest):
+                self._dequeue(item)
+                size += self._assign([item], turn)
             else:
-                self._assign(item, turn)
-                vacancies -= 1
+                size += self._serve(item, turn, self._batch - size)
 
             turn.lanes.add(item.lane)
             self._queue.rotate(item.lane)
-            item = self._choose(now, turn.level) if vacancies > 0 else None
+            item = self._choose(now, turn.level) if size < self._batch else None
 
-        size = len(turn.requests) + sum(grant.max_jobs for grant in turn.grants)
         if turn.is_packed and size > 1:
             self._packed_turns[turn] = size
         self._used_slots += 1
         if turn.grants:
             turn.granted_at = now
-            self._grant_deadlines[turn] = now + GRANT_TIMEOUT
+            self._expire_at(self._grant_deadlines, turn, now + GRANT_TIMEOUT)
         else:
             self._ready.append(turn)
 
-    def _assign(self, first: JobRequest, turn: Turn) -> None:
-        """Move a queued job to a turn. Short jobs that were sent ahead share their turn."""
-        requests = [first]
-        if first.sent_ahead_for is not None:
-            requests = list(itertools.islice(first.sent_ahead_for.sent_ahead, self._turn_size.jobs))
+    def _serve(self, reservation: Reservation, turn: Turn, vacancies: int) -> int:
+        """Give a turn the jobs that a submitter sent ahead, or a grant. Return how many jobs."""
+        self._queue.discard(reservation.lane, reservation)  # It moves to the back of its lane.
+        if not reservation.sent_ahead:
+            return self._grant(reservation, turn, vacancies)
 
+        requests = list(itertools.islice(reservation.sent_ahead, self._turn_size.jobs))
+        self._take_ahead(reservation, requests)
+        return self._assign(requests, turn)
+
+    def _assign(self, requests: list[JobRequest], turn: Turn) -> int:
+        """Add jobs to a turn, and return their number."""
         for request in requests:
-            self._dequeue(request)
             request.turn = turn
         turn.requests += requests
+        return len(requests)
 
     def _grant(self, reservation: Reservation, turn: Turn, vacancies: int) -> int:
         """Allow a submitter to send jobs for a turn, and return how many it may send."""
@@ -513,14 +534,13 @@ class Scheduler:
         reservation = grant.reservation
         reservation.grants[grant.number] = grant
         reservation.demand -= grant.max_jobs
-
-        self._queue.discard(reservation.lane, reservation)  # It moves to the back of its lane.
         self._requeue(reservation)
         self._output.send_grant(grant)
 
     def _start_ready(self, now: float) -> None:
         for turn in self._ready:
-            turn.requests = [request for request in turn.requests if not request.is_cancelled]
+            if turn.is_cut_short:
+                turn.requests = [request for request in turn.requests if not request.is_cancelled]
             if not turn.requests:
                 self._packed_turns.pop(turn, None)
                 self._used_slots -= 1
@@ -531,7 +551,7 @@ class Scheduler:
                 self._round_trip.add(now - turn.granted_at)
             self._last_progress = now
             if self._batch == 1 and len(turn.requests) > 1:
-                self._turn_deadlines[turn] = now + MAX_TURN_SECONDS
+                self._expire_at(self._turn_deadlines, turn, now + MAX_TURN_SECONDS)
             self._output.start_turn(turn)
 
         self._ready.clear()
@@ -541,11 +561,14 @@ class Scheduler:
             return self._used_slots < self._slots
         return self._used_slots + self._withheld_slots < self._slots
 
-    def _is_eligible(self, lane: Lane) -> bool:
-        if not self._has_slot_for(lane.level):
+    def _is_eligible(self, now: float, level: Level | None, lane: Lane) -> bool:
+        """Return whether a lane may get a new turn, or join a turn at ``level``."""
+        if level not in (None, lane.level) or not self._has_slot_for(lane.level):
             return False
-        if lane.level is Level.TOP and self.suspended_turns >= self._max_suspended:
-            return False
+        if lane.level is Level.TOP:
+            is_paused = level is None and self._paused_until(now) is not None
+            if is_paused or self.suspended_turns >= self._max_suspended:
+                return False
         if lane.node in self._stalled_nodes:
             return False
         return self.accepts(lane) and not self._output.is_congested(lane.node)
@@ -566,24 +589,34 @@ class Scheduler:
             turn.withholds_slot = False
             self._withheld_slots -= 1
 
-    def _enqueue(self, request: JobRequest, *, first: bool = False) -> bool:
-        """Queue a request or refuse it, and return whether it was queued."""
-        self._stalled_nodes.pop(request.lane.node, None)
+    def _admit(self, requests: list[JobRequest]) -> bool:
+        """Count requests from one lane as queued and return True, or else refuse them."""
+        lane = requests[0].lane
+        self._stalled_nodes.pop(lane.node, None)
 
         is_full = (
             self.queued_requests >= MAX_QUEUED_REQUESTS or self._queued_bytes >= MAX_QUEUED_BYTES
         )
-        if is_full or not self.accepts(request.lane):
-            self._output.refuse([request])
+        if is_full or not self.accepts(lane):
+            self._output.refuse(requests)
             return False
 
+        self.queued_requests += len(requests)
+        self._queued_bytes += sum(map(attrgetter("size"), requests))
+        return True
+
+    def _enqueue(self, request: JobRequest, *, first: bool = False) -> bool:
+        """Queue a request or refuse it, and return whether it was queued."""
+        if not self._admit([request]):
+            return False
         self._queue.add(request.lane, request, first=first)
-        self.queued_requests += 1
-        self._queued_bytes += request.size
         return True
 
     def _dequeue(self, request: JobRequest) -> bool:
         """Remove a request from the queue, and return whether it was there."""
+        if request.sent_ahead_for is not None and request in self._ahead_deadlines:
+            self._take_ahead(request.sent_ahead_for, [request])
+            return True
         if not self._queue.discard(request.lane, request):
             return False
 
@@ -591,10 +624,6 @@ class Scheduler:
         self._queued_bytes -= request.size
         self._pid_calls.discard(request)
         self._call_deadlines.pop(request, None)
-        if request.sent_ahead_for is not None:
-            self._ahead_deadlines.pop(request, None)
-            del request.sent_ahead_for.sent_ahead[request]
-            self._requeue(request.sent_ahead_for)
         return True
 
     def _refuse_queued(self, requests: Iterable[JobRequest]) -> None:
@@ -605,10 +634,6 @@ def _earliest(deadlines: OrderedDict[Any, float]) -> float:
     return next(iter(deadlines.values())) if deadlines else math.inf
 
 
-def _pop_due(deadlines: OrderedDict[Any, float], now: float) -> list[Any]:
-    """Remove and return the keys whose deadlines have passed."""
-    due = []
-    while deadlines and _earliest(deadlines) <= now:
-        key, _deadline = deadlines.popitem(last=False)
-        due.append(key)
-    return due
+def _due(deadlines: OrderedDict[Any, float], now: float) -> list[Any]:
+    """Return the keys whose deadlines have passed."""
+    return list(itertools.takewhile(lambda key: deadlines[key] <= now, deadlines))

@@ -186,7 +186,7 @@ class SubmitterSession:
             self._scheduler.answer(self.reservation, grant, requests, now)
         else:
             for request in requests:
-                self._scheduler.offer(request)
+                self._scheduler.offer(request, now)
 
     def _accept(self, entry: Any) -> JobRequest | None:
         """Return the request for a job that has arrived, or None if the job cannot run."""

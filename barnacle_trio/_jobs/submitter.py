@@ -158,12 +158,12 @@ class Submitter:
     @property
     def capacity(self) -> int:
         """The number of jobs that the workers can accept at once, summed over all their slots."""
-        return self._dispatcher.capacity
+        return self._dispatcher.roster.capacity
 
     @property
     def waiting(self) -> int:
         """The number of jobs that are waiting to be sent to a worker."""
-        return self._dispatcher.waiting
+        return self._dispatcher.backlog.length
 
     def backlog_report(self) -> BacklogReport:
         """Describe the waiting jobs."""
@@ -208,7 +208,7 @@ class Submitter:
 
     def submit(self, job: PendingJob) -> None:
         """Queue a job. Try to send it immediately, unless it has to wait behind others."""
-        if self._dispatcher.waiting:
+        if self._dispatcher.backlog.length:
             self.add(job)
         else:
             self._dispatcher.add(job, trio.current_time())
@@ -271,7 +271,7 @@ class Submitter:
                     plain_worker_counts = Counter(
                         pid for pid in plain_worker_counts if pid.node not in nodes
                     )
-                self._dispatcher.set_workers(plain_worker_counts, queue_worker_counts)
+                self._dispatcher.roster.set_members(plain_worker_counts, queue_worker_counts)
                 self._endpoint.wake()
         except trio.ClosedResourceError:
             pass
@@ -310,7 +310,7 @@ class Submitter:
     def _update_counters(self) -> None:
         counters = self._processes.jobs
 
-        waiting = self._dispatcher.waiting
+        waiting = self._dispatcher.backlog.length
         if waiting != self._reported_waiting_jobs:
             counters[self._name, "waiting"] += waiting - self._reported_waiting_jobs
             self._reported_waiting_jobs = waiting
@@ -345,7 +345,7 @@ class Submitter:
         worker.has_replied = True
         match event:
             case (protocol.RESULTS, list(results), int(capacity)):
-                worker.capacity = capacity
+                self._dispatcher.roster.set_capacity(worker, capacity)
                 for result in results:
                     self._handle_result(worker, result, now)
             case (protocol.GRANT | protocol.ADVANCE as tag, *fields):
@@ -353,7 +353,7 @@ class Submitter:
             case (protocol.OPENED, term, int(capacity), *rest) if self._declaration is not None:
                 options = rest[0] if rest and type(rest[0]) is dict else {}
                 worker.accepts_split = options.get(protocol.SPLIT) is True
-                worker.capacity = capacity
+                self._dispatcher.roster.set_capacity(worker, capacity)
                 worker.fit = self._declaration.compare(worker.pid, term)
             case (protocol.RETURNED, list(attempts)):
                 self._dispatcher.returned(worker, [n for n in attempts if type(n) is int])
@@ -371,9 +371,8 @@ class Submitter:
 
         target_bytes = min(target_bytes, self._limits.max_bytes)
         min_time_left = protocol.seconds(rest[0]) if rest else 0.0
-        worker.grants.append(
-            ReceivedGrant(number, max_jobs, target_bytes, max_bytes, min_time_left, is_advance)
-        )
+        grant = ReceivedGrant(number, max_jobs, target_bytes, max_bytes, min_time_left, is_advance)
+        self._dispatcher.granted(worker, grant)
 
     def _handle_result(self, worker: WorkerLink, result: Any, now: float) -> None:
         if type(result) is not tuple or len(result) != 4:

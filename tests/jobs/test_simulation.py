@@ -83,7 +83,7 @@ class SimulatedWorker:
         self.requests.update({(submitter, request.key): request for request in requests})
 
         if grant is None:
-            self.scheduler.offer(*requests)
+            self.scheduler.offer(*requests, self.world.now)
         else:
             self.scheduler.answer(reservation, grant, requests, self.world.now)
         self.scheduler.reserve(reservation, demand)
@@ -96,7 +96,8 @@ class SimulatedWorker:
 
     def send_grant(self, grant):
         received = ReceivedGrant(grant.number, grant.max_jobs, SHARED_MESSAGE_BYTES, 10**9)
-        self.reply(grant.reservation.owner, lambda link: link.grants.append(received))
+        submitter = grant.reservation.owner
+        self.reply(submitter, lambda link: submitter.dispatcher.granted(link, received))
 
     def refuse(self, requests):
         for request in requests:
@@ -134,7 +135,7 @@ class SimulatedWorker:
             self.scheduler.finish(turn, completed, self.world.now)
 
     def _report(self, link, request):
-        link.capacity = self.scheduler.capacity
+        request.owner.dispatcher.roster.set_capacity(link, self.scheduler.capacity)
         request.owner.dispatcher.succeeded(link, request.key, request.argument, 1, self.world.now)
 
 
@@ -147,7 +148,7 @@ class SimulatedSubmitter:
         self.dispatcher = Dispatcher(self, self, is_nested=False, is_for_calls=False)
 
         slots = {worker.pid: worker.slots * worker.batch for worker in workers}
-        self.dispatcher.set_workers(slots, slots)
+        self.dispatcher.roster.set_members(slots, slots)
 
     def step(self):
         return self.dispatcher.dispatch(self.world.now)
@@ -188,7 +189,7 @@ class SimulatedSubmitter:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_every_job_runs_exactly_once(seed, monkeypatch):
-    monkeypatch.setattr("barnacle_trio._jobs.dispatcher.random", random.Random(seed))
+    monkeypatch.setattr("barnacle_trio._jobs.roster.random", random.Random(seed))
     world = World(seed)
     rng = world.random
     workers = [SimulatedWorker(world, number) for number in range(rng.randint(1, 4))]
@@ -220,9 +221,9 @@ def test_every_job_runs_exactly_once(seed, monkeypatch):
     assert set(world.transfers.values()) == {1}
 
     for submitter in submitters:
-        assert (submitter.dispatcher.waiting, submitter.dispatcher.submitted) == (0, 0)
+        assert (submitter.dispatcher.backlog.length, submitter.dispatcher.submitted) == (0, 0)
     for worker in workers:
-        assert (worker.scheduler._used_slots, len(worker.scheduler._queue)) == (0, 0)
+        assert (worker.scheduler._used_slots, worker.scheduler._queue.length) == (0, 0)
         assert not any(reservation.grants for reservation in worker.reservations.values())
 
 
@@ -236,9 +237,9 @@ def test_lost_worker_takes_its_grants_along():
     dispatcher.dispatch(0)
 
     link = job.worker
-    link.grants.append(ReceivedGrant(1, 1, LARGE, LARGE))
+    dispatcher.granted(link, ReceivedGrant(1, 1, LARGE, LARGE))
     dispatcher.worker_down(link, Atom("noconnection"), 0)
 
-    assert link.grants == []
+    assert dispatcher._grants == []
     assert dispatcher.cancel_all() == [job]
-    assert dispatcher.waiting == 0
+    assert dispatcher.backlog.length == 0

@@ -107,7 +107,7 @@ def _check_worker_is_empty(world: World, worker: JobWorker) -> None:
         "withheld slots": scheduler._withheld_slots,
         "suspended turns": scheduler.suspended_turns,
         "queued bytes": scheduler._queued_bytes,
-        "queued items": len(scheduler._queue),
+        "queued items": scheduler._queue.length,
         "requests": sum(len(session.requests) for session in sessions),
         "overdue grants": sum(session.reservation.overdue for session in sessions),
         "excess sessions": max(0, len(sessions) - max_sessions),
