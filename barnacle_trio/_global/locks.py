@@ -258,7 +258,9 @@ class Locks:
 
     def _must_agree(self, connection: Connection) -> bool:
         """Return whether a peer must agree to locks. Only BEAM and Python nodes support them."""
-        return not connection.is_foreign and (self.context.hidden or not connection.hidden)
+        return not connection.capabilities.is_foreign and (
+            self.context.hidden or not connection.hidden
+        )
 
     def _other_contenders(self) -> Set[NodeName]:
         """Return the peers that do not have to grant our locks, but may be waiting for them.
@@ -266,7 +268,7 @@ class Locks:
         These are hidden Python nodes. Hidden BEAM nodes do not share our locks.
         """
         python_peers = {
-            conn.peer.name for conn in self.context.peers if not (conn.is_foreign or conn.is_beam)
+            conn.peer.name for conn in self.context.peers if conn.capabilities.runs_library
         }
         return python_peers - self._voters()
 

@@ -76,7 +76,7 @@ class GlobalMember:
 
     def is_beam(self, peer: NodeName) -> bool:
         connection = self.peers.get(peer)
-        return connection is not None and connection.is_beam
+        return connection is not None and connection.capabilities.is_beam
 
     async def wait_for_absent_members(self) -> None:
         """Wait until each member that a peer has told us about has connected or timed out.
@@ -126,9 +126,9 @@ class GlobalMember:
         if not is_open or self.partitions.is_isolated or connection.hidden:
             return
 
-        self.merges.peer_up(name, is_beam=connection.is_beam)
+        self.merges.peer_up(name, is_beam=connection.capabilities.is_beam)
         self._publish_changes()
-        if connection.is_beam:
+        if connection.capabilities.is_beam:
             self.nursery.start_soon(self._warn_if_unshared, connection)
 
     async def _warn_if_unshared(self, connection: Connection) -> None:

@@ -203,7 +203,7 @@ class GuestNames(GlobalNames):
 
             members = self._ranked_members()
             connection = self._peers.get(members[0]) if members else None
-            if connection is not None and not connection.is_beam:
+            if connection is not None and not connection.capabilities.is_beam:
                 # The Python member refused the name, yet knows no holder. So another member knows a
                 # holder on a node that the member we asked is not connected to.
                 return False
@@ -262,7 +262,7 @@ class GuestNames(GlobalNames):
         """Give newly connected peers time to merge their name tables with the other members."""
         await trio.lowlevel.checkpoint()
         for connection, probed in tuple(self._pending_probes.items()):
-            is_member = connection.is_beam or connection.peer.name in self._members
+            is_member = connection.capabilities.is_beam or connection.peer.name in self._members
             timeout = PEER_MERGE_TIMEOUT if is_member else MEMBERSHIP_TIMEOUT
             with trio.move_on_at(connection.up_since + timeout):
                 await probed.wait()

@@ -134,7 +134,9 @@ class PartitionGuard:
 
         # Only a new connection starts a merge, so reconnect to all nodes that take us for a guest.
         # That includes BEAM nodes that already knew us, and therefore never offered to merge.
-        beam_nodes = {conn.peer.name for conn in self._peers if conn.is_beam and not conn.hidden}
+        beam_nodes = {
+            conn.peer.name for conn in self._peers if conn.capabilities.is_beam and not conn.hidden
+        }
         self.reconnect(self.declined_merges | beam_nodes)
         self.declined_merges.clear()
 
@@ -187,7 +189,7 @@ class PartitionGuard:
         itself in this way.
         """
         await trio.lowlevel.checkpoint()
-        beam_nodes = [conn.peer.name for conn in self._peers if conn.is_beam]
+        beam_nodes = [conn.peer.name for conn in self._peers if conn.capabilities.is_beam]
         beam_members = [name for name in beam_nodes if name in self._merges.known]
         if node >= self._local_name or self.is_isolated or not beam_members:
             return
@@ -229,7 +231,7 @@ class PartitionGuard:
                     raise PeerUnreachable(
                         f"{node} lost its connection to {other}, which must be dialled first"
                     )
-            elif connection.is_beam:
+            elif connection.capabilities.is_beam:
                 if await self._try_call(other, "net_kernel", "connect_node", node) is not True:
                     raise PeerUnreachable(
                         f"not dialling {node}, because {other} cannot connect to it, and this "

@@ -89,7 +89,7 @@ class Drain:
                 await node.cluster.work.cancel_and_wait()
                 async with trio.open_nursery() as flushing:
                     for connection in node.peers:
-                        flushing.start_soon(connection.flush)
+                        flushing.start_soon(connection.writer.flush)
 
             node.overview.is_leaving = True
             node.cluster.work.cancel()

@@ -113,9 +113,11 @@ class FunctionSurvey:
 
     async def _collect(self) -> dict[str, Any]:
         # Hidden peers come last. Most are clients, whose queues their workers report too.
-        peers = [conn for conn in self._connections() if not conn.is_foreign]
+        peers = [conn for conn in self._connections() if not conn.capabilities.is_foreign]
         peers.sort(key=lambda conn: conn.hidden)
-        reports = await self._request_reports([c.peer.name for c in peers if not c.is_beam])
+        reports = await self._request_reports(
+            [c.peer.name for c in peers if not c.capabilities.is_beam]
+        )
         self._known = {report.digest: report.declared for report in reports.values()}
 
         silent = [conn.peer.name for conn in peers if conn.peer.name not in reports]

@@ -38,8 +38,10 @@ async def ping_peer(runtime: Runtime, name: str) -> bool:
             return False
 
         try:
-            probe = runtime.kernel.make_probe(reference, answered.set, connection.agreed)
-            connection.send(frame(probe))
+            probe = runtime.kernel.make_probe(
+                reference, answered.set, connection.capabilities.agreed
+            )
+            connection.writer.send(frame(probe))
             await wait_any(connection.closed.wait, answered.wait)
         finally:
             runtime.kernel.forget(reference)
@@ -69,7 +71,7 @@ async def _is_registered_on_node(runtime: Runtime, dest: tuple[str, str]) -> boo
     node_name = dest[1]
     await runtime.connect_peer(node_name)
     connection = runtime.peers.get(NodeName(node_name))
-    if connection is not None and connection.is_c_or_java:
+    if connection is not None and connection.capabilities.is_c_or_java:
         return True  # These nodes accept messages for any name.
 
     runtime.check_open()
@@ -77,7 +79,7 @@ async def _is_registered_on_node(runtime: Runtime, dest: tuple[str, str]) -> boo
         None, trap_exits=False, max_length=MAX_MAILBOX
     ) as mailbox:
         mailbox.monitor(dest)
-        if connection is not None and connection.is_foreign:
+        if connection is not None and connection.capabilities.is_foreign:
             # A Go or AtomVM node may not answer pings, so wait for a fixed time instead.
             await trio.sleep(FOREIGN_MONITOR_TIMEOUT)
             return len(mailbox) == 0

@@ -303,7 +303,7 @@ class Runtime:
         connection = self.peers.get(NodeName(node))
         if connection is None:
             return node == self.name
-        return not (connection.is_beam or connection.is_foreign)
+        return connection.capabilities.runs_library
 
     async def _send(self, dest: Dest, term: Any) -> None:
         self.check_open()
@@ -359,7 +359,7 @@ class Runtime:
         else:
             self.processes.signals.run_connect_callbacks(change.node)
             connection = self.peers.get(change.node)
-            if connection is not None and not connection.is_foreign:
+            if connection is not None and not connection.capabilities.is_foreign:
                 self.groups.peer_up(change.node)
                 self.cluster.peer_up(connection)
 

@@ -173,7 +173,7 @@ class StatusService:
             python_peers = [
                 conn.peer.name
                 for conn in self._view.connections()
-                if not (conn.is_foreign or conn.is_beam)
+                if conn.capabilities.runs_library
             ]
             replies: list[set[bytes]] = []
             with trio.move_on_after(SURVEY_TIMEOUT):

@@ -81,7 +81,7 @@ class LoopMonitor:
         if send is not None:
             for connection in self._peers:
                 if not connection.is_local:
-                    connection.tick_from_thread(send)
+                    connection.writer.tick_from_thread(send)
 
         if self._location is None:
             self._location = _describe_stack(sys._current_frames().get(self._thread))

@@ -6,7 +6,7 @@ import errno
 import os
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Final, TypeAlias
@@ -16,8 +16,6 @@ import trio
 # Writes to a socket by its number, like `os.write`.
 Write: TypeAlias = Callable[[int, bytes | memoryview], int]
 
-# Whether `send_from_thread` keeps all other Python code from running while it writes.
-THREAD_SEND_HOLDS_GIL: Final[bool] = sys.platform != "win32" and "t" not in sys.abiflags
 # Whether a reset discards the data that has arrived but was not read yet. Closing a socket that
 # has unread data resets its connection.
 RESET_DISCARDS_DATA: Final = sys.platform == "win32"
@@ -48,6 +46,10 @@ if sys.platform == "win32":
         finally:
             sock.detach()
 
+    def write_socket_chunks(fd: int, chunks: Sequence[bytes | memoryview], /) -> int:
+        """Write to a non-blocking socket, like `os.writev`."""
+        return write_socket(fd, b"".join(chunks))
+
     def _borrow(fd: int) -> socket.socket:
         if fd < 0:
             raise OSError(errno.EBADF, "the socket is closed")
@@ -60,6 +62,7 @@ if sys.platform == "win32":
 else:
     read_socket = os.read
     write_socket = os.write
+    write_socket_chunks = os.writev
 
 
 def tcp_info(sock: trio.socket.SocketType, size: int) -> bytes:
@@ -74,9 +77,10 @@ def tcp_info(sock: trio.socket.SocketType, size: int) -> bytes:
 def send_from_thread() -> Write | None:
     """Return a function with which another thread writes to a socket, or None if there is none.
 
-    The function returns -1 if it fails. It holds the GIL if `THREAD_SEND_HOLDS_GIL` is true.
+    The function returns -1 if it fails. Where possible it holds the GIL, because a busy thread
+    would take milliseconds to give that back after each write.
     """
-    if sys.platform != "win32" and THREAD_SEND_HOLDS_GIL:
+    if sys.platform != "win32" and "t" not in sys.abiflags:
         try:
             import ctypes
 

@@ -109,7 +109,7 @@ class FunctionStatistics:
         for session in worker.sessions:
             if demand := session.reservation.demand:
                 connection = self._host.peers.get(session.node)
-                if connection is not None and connection.is_beam:
+                if connection is not None and connection.capabilities.is_beam:
                     waited = now - session.reserved_at
                     yield Queue(name, session.node, _caller_id(session.pid), demand, waited, 0)
 

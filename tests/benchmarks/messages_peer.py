@@ -43,11 +43,13 @@ async def flood(node):
     async with node.open_mailbox("flood") as box:
         async for destination, number, payload in box:
             connection = node._runtime.peers.get(destination.node.name)
-            body = control.encode(control.Send(box.pid, destination, payload), connection.agreed)
+            body = control.encode(
+                control.Send(box.pid, destination, payload), connection.capabilities.agreed
+            )
             batch = frame(bytes(body)) * 500
             for _ in range(number // 500):
-                await connection.wait_writable(len(batch), (None, None))
-                connection.send(batch)
+                await connection.writer.wait_writable(len(batch), (None, None))
+                connection.writer.send(batch)
 
 
 async def bulk(node):

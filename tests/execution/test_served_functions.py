@@ -15,7 +15,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ProcessDown, RemoteError
-from barnacle_trio.distribution._connections.send_queue import SendQueue
+from barnacle_trio.distribution._connections.writer import Writer
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.memory_pairs import A, B
 from tests.support.process import until
@@ -201,13 +201,13 @@ async def test_each_error_kind_is_logged_once(nodes, caplog):
 async def test_multicall_shares_large_argument(monkeypatch):
     """The connections queue the same bytes object, so memory does not grow with their number."""
     queued = []
-    send_body = SendQueue.send_body
+    send_body = Writer.send_body
 
-    def record(queue, body, parties):
+    def record(writer, body, parties):
         queued.extend(part for part in getattr(body, "parts", [body]) if len(part) > 100_000)
-        send_body(queue, body, parties)
+        send_body(writer, body, parties)
 
-    monkeypatch.setattr(SendQueue, "send_body", record)
+    monkeypatch.setattr(Writer, "send_body", record)
     async with open_memory_nodes("a@h", "b@h", "c@h") as (caller, *servers):
         with ExitStack() as stack:
             for server in servers:

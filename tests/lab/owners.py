@@ -20,7 +20,7 @@ from trio.testing import MockClock
 
 from barnacle_trio import ConnectError
 from barnacle_trio._execution import shared_tasks
-from barnacle_trio.distribution._connections import send_queue
+from barnacle_trio.distribution._connections import writer
 from barnacle_trio.distribution._processes import gen_server
 from barnacle_trio.testing import MemoryNetwork
 from tests.lab.scenarios import Trial, hosts, scenario
@@ -162,7 +162,7 @@ class Schedule:
 def run_schedule(seed):
     """Run the schedule for a seed deterministically. Return the schedule and its judge."""
     random.seed(seed)
-    for module in (shared_tasks, gen_server, send_queue):
+    for module in (shared_tasks, gen_server, writer):
         module.perf_counter = trio.current_time
 
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True

@@ -171,14 +171,14 @@ async def test_goodbye_is_sent_after_stall(autojump_clock, network):
             await b.connect(A)
             changes = record(a)
             connection = b._runtime.peers.get(A)
-            flush = connection.flush
+            flush = connection.writer.flush
 
             async def stall_and_flush():
-                connection.flush = flush
+                connection.writer.flush = flush
                 autojump_clock.jump(2 * peers.GOODBYE_TIMEOUT)
                 await flush()
 
-            connection.flush = stall_and_flush
+            connection.writer.flush = stall_and_flush
 
         await a.nodes.wait_value(frozenset())
         assert summarize(changes)[-1] == "left"

@@ -1,7 +1,6 @@
 """Reading and writing sockets, also from the watchdog's thread."""
 
 import socket
-import threading
 
 import pytest
 import trio
@@ -9,7 +8,6 @@ import trio
 from barnacle_trio._platform import advice, multicast
 from barnacle_trio._platform.interfaces import ipv4_address_of
 from barnacle_trio._platform.sockets import read_socket, send_from_thread, write_socket
-from barnacle_trio.distribution._connections.network import SocketWriter
 from barnacle_trio.strategies._gossip.group import DEFAULT_GROUP, parse_group
 from tests.support.platforms import not_under_wine
 from tests.support.ports import free_port
@@ -45,24 +43,6 @@ def test_send_from_thread_reports_failure(pair):
     assert send(ours.fileno(), b"tick") == 4
     assert theirs.recv(4) == b"tick"
     assert send(-1, b"tick") == -1
-
-
-async def test_direct_write_does_not_overtake_a_partial_tick(pair):
-    """Without a GIL, the event loop may resume while the watchdog's thread is writing."""
-    ours, _theirs = pair
-    with trio.socket.from_stdlib_socket(ours.dup()) as sock:
-        writer = SocketWriter(trio.SocketStream(sock))
-
-        def finish_tick():
-            writer.unsent = memoryview(b"\0")
-            writer.lock.release()
-
-        writer.lock.acquire()
-        ticker = threading.Timer(0.05, finish_tick)
-        ticker.start()
-        with pytest.raises(BlockingIOError):
-            writer.write_unbuffered(sock.fileno(), b"frame")
-        ticker.join()
 
 
 def test_long_datagram_is_truncated():

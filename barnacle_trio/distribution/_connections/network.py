@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
 from typing import Any, Literal, Protocol, TypeAlias
 
 import trio
 
 from barnacle_trio._names import NodeName
-from barnacle_trio._platform.sockets import Write, tcp_info, write_socket
+from barnacle_trio._platform.sockets import Write, tcp_info, write_socket, write_socket_chunks
 from barnacle_trio._util.host_loop import read_nowait
 
 # Handles an accepted stream, and closes it afterwards.
@@ -24,6 +24,9 @@ _TCPI_RETRANSMITS = 2  # u8
 _TCPI_LAST_ACK_RECV = 56  # u32, in milliseconds
 _TCPI_BYTES_ACKED = 120  # u64
 _TCP_INFO_SIZE = 128
+
+# Systems limit the number of chunks in one write. More than this many are joined first.
+_MAX_CHUNKS = 64
 
 
 class Network(Protocol):
@@ -121,33 +124,36 @@ class SocketWriter:
     """Writes to a socket without blocking, and buffers the remaining data in ``unsent``.
 
     Another thread can continue the write while the event loop is blocked. If the writer is shared
-    with a thread, callers of `write_nowait` must hold ``lock``.
+    with a thread, callers of the synchronous methods must hold ``lock``.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
         self.lock = threading.Lock()
-        self.unsent = memoryview(b"")
+        self.unsent: bytes | memoryview = b""
 
-    def write_nowait(self, data: bytes = b"", write: Write = write_socket) -> None:
+    def write_nowait(self, data: bytes | memoryview = b"", write: Write = write_socket) -> None:
         """Append ``data`` to the buffer, and write as much of the buffer as the socket accepts."""
-        if data:
-            self.unsent = memoryview(b"".join((self.unsent, data)) if self.unsent else data)
+        if self.unsent:
+            data = b"".join((self.unsent, data)) if data else self.unsent
 
         try:
-            written = write(self._stream.socket.fileno(), self.unsent)
+            written = write(self._stream.socket.fileno(), data)
         except BlockingIOError:
             written = 0
         except OSError as error:
+            self.unsent = data
             raise trio.BrokenResourceError(f"cannot write to the socket: {error}") from error
-        self.unsent = self.unsent[max(written, 0) :]
+        self.unsent = memoryview(data)[max(written, 0) :] if written < len(data) else b""
 
-    def write_unbuffered(self, fd: int, data: bytes | memoryview) -> int:
-        """Write like `os.write`, but never during or ahead of another thread's write."""
-        with self.lock:
-            if self.unsent:
-                raise BlockingIOError
-            return write_socket(fd, data)
+    def write_chunks_nowait(self, chunks: Sequence[bytes | memoryview]) -> None:
+        """Like `write_nowait` for the joined chunks, but without a copy if the socket takes all."""
+        written = 0
+        if not self.unsent and 1 < len(chunks) <= _MAX_CHUNKS:
+            with suppress(OSError):  # `write_nowait` handles the error.
+                written = write_socket_chunks(self._stream.socket.fileno(), chunks)
+        if written < sum(map(len, chunks)):
+            self.write_nowait(memoryview(b"".join(chunks))[written:])
 
     async def flush(self) -> None:
         """Wait until the socket has accepted the whole buffer."""

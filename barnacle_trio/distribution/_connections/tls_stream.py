@@ -154,7 +154,7 @@ class TlsStream(trio.abc.Stream):
         self._writer.write_through = isinstance(self.transport_stream, trio.SocketStream)
 
     def send_from_thread(self, data: bytes, write: Write, is_open: Callable[[], bool]) -> None:
-        """Send data from another thread if ``is_open()``. See `SendQueue.tick_from_thread`."""
+        """Send data from another thread if ``is_open()``. See `Writer.tick_from_thread`."""
         with self._writer.lock:
             if self._writer.write_through and is_open():
                 self._writer.encrypt_and_write(data, write)

@@ -234,7 +234,7 @@ class Monitors:
             return True
 
         connection = self._signals.get(by.node.name)  # type: ignore[arg-type]  # equals its NodeName
-        return connection is not None and connection.is_c_or_java
+        return connection is not None and connection.capabilities.is_c_or_java
 
     def _remove_watcher(self, entry: ProcessEntry, watcher: Pid, ref: Reference) -> None:
         key = watcher.wire + ref.wire

@@ -132,7 +132,9 @@ class NodeServices:
         if connection is None:  # The request came from a local process.
             self._processes.emit(peer, reply)
         else:
-            connection.send(frame(bytes(control.encode(reply, connection.agreed))))
+            connection.writer.send(
+                frame(bytes(control.encode(reply, connection.capabilities.agreed)))
+            )
 
     def _on_kernel_request(self, peer: NodeName, payload: Any) -> None:
         reply = self._kernel.handle_request(peer, payload)

@@ -339,7 +339,7 @@ class Router:
 
     def on_frame(self, connection: Connection, body: bytes) -> None:
         """Handle one frame. Raises `RemoteProtocolError` if the connection must be closed."""
-        has_header = connection.uses_dist_header
+        has_header = connection.capabilities.uses_dist_header
         if has_header and is_fragment(body):
             reassembled = connection.fragments.feed(body)
             if reassembled is None:

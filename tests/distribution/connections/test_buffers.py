@@ -33,7 +33,7 @@ async def send_unfinished_fragments(_node, peer):
     body = bytes(control.encode(message, FLAGS))
     transfer = Transfer(1, [body])
     while transfer.remaining_bytes > MIB:
-        await peer.stream.send_all(transfer.next_frame())
+        await peer.stream.send_all(b"".join(transfer.next_chunks()))
 
 
 async def send_unfinished_frame(_node, peer):

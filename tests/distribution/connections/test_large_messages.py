@@ -248,12 +248,12 @@ async def test_backpressure_from_stalled_peer(monkeypatch):
 
         with pytest.raises(trio.WouldBlock):
             send_many()
-        assert connection.send_queue._frame_bytes < send_queue.HIGH_WATER + 2000
+        assert connection.writer._queue.frame_bytes < send_queue.HIGH_WATER + 2000
         assert connection.reason is None
         # Once the peer reads again, the queue drains and its counters return to zero.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(discard_all, peer.stream)
             await node.send(peer.pid(2), large)
-            await connection.flush()
-            assert connection.send_queue._bulk_bytes == connection.send_queue._frame_bytes == 0
+            await connection.writer.flush()
+            assert connection.writer._queue.bulk_bytes == connection.writer._queue.frame_bytes == 0
             nursery.cancel_scope.cancel()

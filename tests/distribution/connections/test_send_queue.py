@@ -1,6 +1,8 @@
 """The send queue, lanes and reassembly of one connection: buffering and ordering."""
 
 import random
+import threading
+import time
 from collections import deque
 from contextlib import asynccontextmanager
 
@@ -196,9 +198,9 @@ async def test_random_traffic_stays_in_order(seed, autojump_clock):
                 body = control.encode(message, OUR_FLAGS, limits)
                 pair = parties(message)
                 with trio.move_on_after(rng.choice([0.05, 5, 1000])):
-                    if not connection.writable(len(body), pair):
-                        await connection.wait_writable(len(body), pair)
-                    connection.send_body(body, pair)
+                    if not connection.writer.writable(len(body), pair):
+                        await connection.writer.wait_writable(len(body), pair)
+                    connection.writer.send_body(body, pair)
                     sent.setdefault((sender, index), []).append(number)
 
         decoder = FrameDecoder()
@@ -228,11 +230,11 @@ async def test_random_traffic_stays_in_order(seed, autojump_clock):
                 async with trio.open_nursery() as nursery:
                     for sender in senders:
                         nursery.start_soon(send_messages, sender)
-                await connection.flush()
+                await connection.writer.flush()
                 await trio.testing.wait_all_tasks_blocked()
                 listening.cancel_scope.cancel()
-        assert connection.send_queue._frame_bytes == connection.send_queue._bulk_bytes == 0
-        assert not len(connection.send_queue._lanes)
+        assert connection.writer._queue.frame_bytes == connection.writer._queue.bulk_bytes == 0
+        assert not len(connection.writer._queue._lanes)
         assert connection.reason is None
     assert received == sent
     assert sum(map(len, sent.values())) > 100
@@ -241,28 +243,28 @@ async def test_random_traffic_stays_in_order(seed, autojump_clock):
 async def test_deferred_frames():
     """A deferred frame is written with the next one or soon after, and ticks may overtake it."""
     async with open_pair(streams=sockets()) as (connection, stream), stream:
-        assert connection.defer_frame(frame(b"one"))
-        connection.tick_from_thread(write_socket)
-        connection.send(frame(b"two"))
+        assert connection.writer.defer_frame(frame(b"one"))
+        connection.writer.tick_from_thread(write_socket)
+        connection.writer.send(frame(b"two"))
         assert await stream.receive_some() == TICK + frame(b"one") + frame(b"two")
-        assert connection.defer_frame(frame(b"three"))
-        assert connection.defer_frame(frame(b"four"))
+        assert connection.writer.defer_frame(frame(b"three"))
+        assert connection.writer.defer_frame(frame(b"four"))
         assert await stream.receive_some() == frame(b"three") + frame(b"four")
         await trio.testing.wait_all_tasks_blocked()
-        assert connection.defer_frame(frame(b"five"), soon=False)
+        assert connection.writer.defer_frame(frame(b"five"), soon=False)
         await trio.testing.wait_all_tasks_blocked()
         assert connection.waiting_bytes == len(frame(b"five"))
         connection.check()
         assert await stream.receive_some() == frame(b"five")
-        assert connection.defer_frame(frame(b"six"), soon=False)
-        await connection.flush()
+        assert connection.writer.defer_frame(frame(b"six"), soon=False)
+        await connection.writer.flush()
         assert connection.waiting_bytes == 0
         assert connection.sent_messages == 6
 
 
 async def test_deferred_frame_needs_no_writer_task():
     async with open_pair(streams=sockets()) as (connection, stream), stream:
-        assert connection.defer_frame(frame(b"one"), soon=False)
+        assert connection.writer.defer_frame(frame(b"one"), soon=False)
         connection.check()
         assert (connection.waiting_bytes, connection.sent_messages) == (0, 1)
         assert await stream.receive_some() == frame(b"one")
@@ -270,12 +272,30 @@ async def test_deferred_frame_needs_no_writer_task():
 
 async def test_partial_tick_is_completed_first():
     async with open_pair(streams=sockets()) as (connection, stream), stream:
-        connection.tick_from_thread(lambda fd, tick: write_socket(fd, tick[:1]))
-        connection.send(frame(b"one"))
+        connection.writer.tick_from_thread(lambda fd, tick: write_socket(fd, tick[:1]))
+        connection.writer.send(frame(b"one"))
         received = b""
         while not received.endswith(b"one"):
             received += await stream.receive_some()
         assert received == TICK + frame(b"one")
+
+
+async def test_direct_write_does_not_overtake_a_partial_tick():
+    """Without a GIL, the event loop may resume while the watchdog's thread is writing."""
+    async with open_pair(streams=sockets()) as (connection, stream), stream:
+        is_writing = threading.Event()
+
+        def write_slowly(fd, tick):
+            is_writing.set()
+            time.sleep(0.05)
+            return write_socket(fd, tick[:1])
+
+        ticker = threading.Thread(target=connection.writer.tick_from_thread, args=[write_slowly])
+        ticker.start()
+        is_writing.wait()
+        connection.writer.send(frame(b"one"))
+        ticker.join()
+        assert await stream.receive_some() == TICK + frame(b"one")
 
 
 async def test_no_tick_after_close():
@@ -284,15 +304,15 @@ async def test_no_tick_after_close():
         connection.close("lost")
         await connection.closed.wait()
         written = []
-        connection.tick_from_thread(lambda *what: written.append(what) or 4)
+        connection.writer.tick_from_thread(lambda *what: written.append(what) or 4)
         assert not written
 
 
 async def test_message_flushes_deferred_frame():
     """This must work before the writer task has been started."""
     async with open_pair(streams=sockets()) as (connection, stream), stream:
-        assert connection.defer_frame(frame(b"one"), soon=False)
-        connection.send_body(b"two", (ONE, TO))
+        assert connection.writer.defer_frame(frame(b"one"), soon=False)
+        connection.writer.send_body(b"two", (ONE, TO))
         assert await stream.receive_some() == frame(b"one") + frame(b"two")
 
 
@@ -301,32 +321,32 @@ async def test_flush_ignores_later_deferred_frame():
 
         async def defer_late(idle):
             await idle.wait()
-            connection.defer_frame(frame(b"two"), soon=False)
+            connection.writer.defer_frame(frame(b"two"), soon=False)
 
         for _ in range(20):  # Either task may be woken first.
-            connection.defer_frame(frame(b"one"))
+            connection.writer.defer_frame(frame(b"one"))
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(defer_late, connection.send_queue._drained)
-                nursery.start_soon(connection.flush)
+                nursery.start_soon(defer_late, connection.writer._drained)
+                nursery.start_soon(connection.writer.flush)
 
 
 async def test_direct_write_after_burst_ends():
     """The frame may be the last thing sent before user code blocks the event loop."""
     async with open_pair(streams=sockets()) as (connection, stream), stream:
-        connection.send_queue.in_burst = True
+        connection.writer.in_burst = True
         for _ in range(2):
-            connection.send(frame(b"one"))
+            connection.writer.send(frame(b"one"))
             assert read_socket(stream.socket.fileno(), 100) == frame(b"one")
-            connection.send_queue._last_write_at -= 1  # Simulate a pause.
+            connection.writer._last_write_at -= 1  # Simulate a pause.
 
 
 async def test_burst_replies_with_large_message():
     async with open_pair(streams=sockets()) as (connection, stream), stream:
-        connection.send_queue.in_burst = True
-        connection.send_body(message(bytes(FRAGMENT_SIZE)), (ONE, TO))
+        connection.writer.in_burst = True
+        connection.writer.send_body(message(bytes(FRAGMENT_SIZE)), (ONE, TO))
         small = [bytes([number]) * 1000 for number in range(1, 10)]
         for body in small:
-            connection.send_body(body, (pid(3), pid(4, THERE)))
+            connection.writer.send_body(body, (pid(3), pid(4, THERE)))
         decoder = FrameDecoder()
         received = []
         while len(received) < len(small) + 2:
@@ -340,13 +360,13 @@ async def test_large_frame_is_not_deferred():
         open_pair(streams=sockets(), agreed=frames.UNFRAGMENTED_FLAGS) as (connection, stream),
         stream,
     ):
-        connection.send_queue.in_burst = True
-        connection.send_body(bytes(2 * MIB), (ONE, TO))
+        connection.writer.in_burst = True
+        connection.writer.send(frame(bytes(2 * MIB)))
         if not WINDOWS:  # Winsock accepts a whole write of any size if its buffer has room.
             assert 0 < connection.waiting_bytes < 2 * MIB  # Part of it has been written.
-        connection.send(frame(b"small"))
+        connection.writer.send(frame(b"small"))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(connection.wait_writable, 1, (ONE, TO))
+            nursery.start_soon(connection.writer.wait_writable, 1, (ONE, TO))
             left = 2 * MIB + 4 + len(frame(b"small"))
             while left:
                 left -= len(await stream.receive_some(MIB))
@@ -354,9 +374,9 @@ async def test_large_frame_is_not_deferred():
 
 async def test_deferred_frame_precedes_transfer():
     async with open_pair() as (connection, stream):
-        assert connection.defer_frame(frame(b"one"))
-        connection.send_body(message(bytes(FRAGMENT_SIZE)), (ONE, TO))
-        assert not connection.defer_frame(frame(b"two"))
+        assert connection.writer.defer_frame(frame(b"one"))
+        connection.writer.send_body(message(bytes(FRAGMENT_SIZE)), (ONE, TO))
+        assert not connection.writer.defer_frame(frame(b"two"))
         assert (await stream.receive_some()).startswith(frame(b"one"))
 
 
@@ -365,20 +385,20 @@ async def test_waiting_senders_are_woken_rarely(autojump_clock):
     size = 3 * MIB
     checks = 0
     async with open_pair() as (connection, stream):
-        writable = connection.send_queue.writable
+        writable = connection.writer.writable
 
         def count_checks(size, parties):
             nonlocal checks
             checks += 1
             return writable(size, parties)
 
-        connection.send_queue.writable = count_checks
+        connection.writer.writable = count_checks
 
         async def send_messages(number):
             pair = (pid(number), TO)
-            await connection.wait_writable(size, pair)
+            await connection.writer.wait_writable(size, pair)
             body = control.encode(control.Send(pid(number), TO, bytes(size)), OUR_FLAGS)
-            connection.send_body(body, pair)
+            connection.writer.send_body(body, pair)
 
         async def receive_messages():
             while True:
@@ -390,7 +410,7 @@ async def test_waiting_senders_are_woken_rarely(autojump_clock):
                 async with trio.open_nursery() as nursery:
                     for number in range(count):
                         nursery.start_soon(send_messages, number)
-                await connection.flush()
+                await connection.writer.flush()
                 listening.cancel_scope.cancel()
     writes = count * size // (256 * KIB)
     assert 0 < checks < 3 * count * count < writes * count // 3
@@ -403,7 +423,7 @@ async def test_queue_limit_allows_largest_message(before, monkeypatch):
     streams = trio.testing.memory_stream_pair()
     async with open_pair(limits=Limits(max_bytes=1000), streams=streams) as (connection, stream):
         for size in sizes:
-            connection.send(bytes(size))
+            connection.writer.send(bytes(size))
         received_bytes = 0
         while received_bytes < sum(sizes):
             data = await stream.receive_some()
@@ -411,7 +431,7 @@ async def test_queue_limit_allows_largest_message(before, monkeypatch):
             received_bytes += len(data)
         assert connection.reason is None
         for _ in range(3000):
-            connection.send(bytes(10))
+            connection.writer.send(bytes(10))
         assert connection.reason == "silent"
 
 
@@ -420,7 +440,7 @@ async def test_exit_in_control_term_is_not_split():
     agreed = OUR_FLAGS & ~Flag.EXIT_PAYLOAD
     exit_ = control.LinkExit(ONE, TO, bytes(200_000))
     async with open_pair(agreed=agreed) as (connection, stream):
-        connection.send_body(control.encode(exit_, agreed), (ONE, TO))
+        connection.writer.send_body(control.encode(exit_, agreed), (ONE, TO))
         decoder = FrameDecoder()
         bodies = []
         while not bodies:

@@ -48,7 +48,7 @@ async def test_two_nodes(lab, minimum):
         [connection] = one._runtime.peers
         [theirs] = other._runtime.peers
         assert isinstance(connection.stream, TlsStream)
-        assert connection.send_queue._fd == theirs.send_queue._fd == -1, (
+        assert connection.writer._socket is theirs.writer._socket is None, (
             "writes must not bypass TLS"
         )
         before = acked_bytes(connection.stream)

@@ -77,7 +77,7 @@ async def test_traffic_with_beam(erlang, lab, tls, version, theirs):
         await node.nodes.wait_value(frozenset({NodeName(beam.name)}))
         connection = node._runtime.peers.get(NodeName(beam.name))
         assert connection.stream._tls.version() == version
-        assert connection.send_queue._fd == -1, "writes must not bypass TLS"
+        assert connection.writer._socket is None, "writes must not bypass TLS"
         assert await beam.eval(f"net_adm:ping('{node.name}')") == "pong"
         assert await node.ping(beam.name)
         large = bytes(300_000)

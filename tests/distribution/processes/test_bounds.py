@@ -486,9 +486,9 @@ async def test_malformed_term_closes_connection():
     ):
         connection = wide._runtime.peers.get(A)
         head = control.encode_head(
-            control.Send(wide._runtime.kernel.pid, box.pid, None), connection.agreed
+            control.Send(wide._runtime.kernel.pid, box.pid, None), connection.capabilities.agreed
         )
         # The declared length exceeds both the limits and the actual data.
-        connection.send_body(head + b"l" + (2000).to_bytes(4), (None, None))
+        connection.writer.send_body(head + b"l" + (2000).to_bytes(4), (None, None))
         await wide.nodes.wait_value(frozenset())
         assert box.rejected == 0

@@ -222,7 +222,7 @@ async def test_protocol_error_closes_one_connection(reachable, peer, caplog):
     one = peer.pid(1)
     large = control.Send(one, one, bytes(100_000))
     message = bytes(control.encode(large))
-    fragment = Transfer(1, [bytes(control.encode(large, OUR_FLAGS))]).next_frame()
+    fragment = b"".join(Transfer(1, [bytes(control.encode(large, OUR_FLAGS))]).next_chunks())
     for description, data in {
         "four gigabytes": b"\xff\xff\xff\xff",
         "a header that was not negotiated": frame(b"\x83D\x00" + encode((1,))[1:]),

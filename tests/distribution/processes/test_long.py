@@ -85,7 +85,7 @@ async def test_stalled_peer_blocks_only_its_senders():
                 await bad.stream.send_all(TICK)
                 await trio.sleep(0.25)
                 await wait_all_tasks_blocked()  # The senders may still be filling the queue.
-                assert connection.send_queue._frame_bytes <= bound
+                assert connection.writer._queue.frame_bytes <= bound
                 with pytest.raises(trio.WouldBlock):
                     node.send_nowait(("anybody", bad.name), 1)
                 with trio.fail_after(WAIT_TIMEOUT):

@@ -39,7 +39,7 @@ def split_into_fragments(*parts, number=1):
     bodies = []
     while transfer.remaining_bytes:
         size = len(transfer)
-        frame = transfer.next_frame()
+        frame = b"".join(transfer.next_chunks())
         assert len(frame) == size
         bodies += FrameDecoder().feed(frame)
     return bodies

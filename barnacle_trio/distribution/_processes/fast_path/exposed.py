@@ -97,7 +97,7 @@ class FastExposed(Exposed):
             and type(erpc_arguments) is list
             and len(erpc_arguments) == 4
             and sender.node.name == peer
-            and connection.supports_fragments
+            and connection.capabilities.supports_fragments
         )
         if not is_ordinary_call or self._processes.work.refuses(peer):
             return False
@@ -178,7 +178,7 @@ class FastExposed(Exposed):
         and send the result.
         """
         pid_wire = self._processes.identifiers.next_pid()
-        if call.connection.defer_frame(_spawn_reply_frame(call.request, pid_wire)):
+        if call.connection.writer.defer_frame(_spawn_reply_frame(call.request, pid_wire)):
             call.pid_wire = pid_wire
             self._processes.table.deferred[pid_wire] = partial(self._create_process, call)
         else:
@@ -252,12 +252,12 @@ class FastExposed(Exposed):
             return False
 
         # While more calls are queued, their results are sent together.
-        send = connection.defer_frame if self._queued else connection.try_send_frame
+        send = connection.writer.defer_frame if self._queued else connection.writer.try_send_frame
         if not send(spawn_reply + exit_frame):
             return False
 
         if spawn_reply:
-            connection.send_queue.sent_messages += 1  # `send` counted the two frames as one.
+            connection.writer.sent_messages += 1  # `send` counted the two frames as one.
         else:
             del self._processes.table.deferred[pid_wire]
         self._remove(connection.peer.name, call)

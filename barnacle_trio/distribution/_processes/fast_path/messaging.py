@@ -74,14 +74,14 @@ class Route:
 
     def call_prefixes(self, connection: Connection) -> CallPrefixes | None:
         """Return the frame prefixes for a gen_server call, or None if the fast path is unusable."""
-        flags = connection.agreed_bits
+        flags = connection.capabilities.agreed_bits
         if flags not in self._call_prefixes:
             if len(self._call_prefixes) >= _MAX_PREFIXES_PER_ROUTE:
                 self._call_prefixes.clear()
             is_supported = (
-                connection.uses_dist_header
-                and not connection.is_c_or_java
-                and supports_aliases(connection.agreed)
+                connection.capabilities.uses_dist_header
+                and not connection.capabilities.is_c_or_java
+                and supports_aliases(connection.capabilities.agreed)
             )
             self._call_prefixes[flags] = self._build_call_prefixes(flags) if is_supported else None
         return self._call_prefixes[flags]
@@ -165,10 +165,10 @@ class FastMessaging(Messaging):
         if connection is None:
             return False
 
-        flags = connection.agreed_bits
+        flags = connection.capabilities.agreed_bits
         prefix = route.prefixes.get(flags) or route.prefix(flags)  # A cache hit saves the call.
         frame = write_frame(prefix, term, self._limits)
-        return frame is not None and connection.try_send_frame(frame)
+        return frame is not None and connection.writer.try_send_frame(frame)
 
     def start_call(self, dest: Dest, request: Any) -> GenCall | None:
         route = self._route(dest)
@@ -185,11 +185,11 @@ class FastMessaging(Messaging):
         # Register the call first, because sending may discover that the connection is lost.
         call = FastGenCall(ref, route, connection, prefixes)
         self._processes.calls[ref] = call
-        if not connection.try_send_frame(b"".join((prefixes.monitor, ref, frame))):
+        if not connection.writer.try_send_frame(b"".join((prefixes.monitor, ref, frame))):
             del self._processes.calls[ref]
             return super().start_call(dest, request)
 
-        connection.send_queue.sent_messages += 1  # The connection counted the two frames as one.
+        connection.writer.sent_messages += 1  # The connection counted the two frames as one.
         return call
 
     def _demonitor(self, call: GenCall) -> None:
@@ -198,7 +198,9 @@ class FastMessaging(Messaging):
         if type(call) is FastGenCall and not call.connection.is_local:
             # Removing the monitor is urgent only if the server is still working on the call.
             is_urgent = call.result is None
-            if call.connection.defer_frame(call.prefixes.demonitor + call.ref, soon=is_urgent):
+            if call.connection.writer.defer_frame(
+                call.prefixes.demonitor + call.ref, soon=is_urgent
+            ):
                 return
 
         super()._demonitor(call)
@@ -208,13 +210,17 @@ class FastMessaging(Messaging):
     ) -> None:
         alias = control.alias_from_tag(tag)
         connection = None if alias is None else self._signals.get(alias.node.name)  # type: ignore[arg-type]
-        if alias is not None and connection is not None and connection.uses_dist_header:
+        if (
+            alias is not None
+            and connection is not None
+            and connection.capabilities.uses_dist_header
+        ):
             await trio.lowlevel.checkpoint_if_cancelled()
-            uses_altact = connection.agreed_bits & _ALTACT_SIG_FLAG
+            uses_altact = connection.capabilities.agreed_bits & _ALTACT_SIG_FLAG
             operation = ALTACT_ALIAS_SEND_PREFIX if uses_altact else ALIAS_SEND_PREFIX
             prefix = b"".join((operation, sender.wire, alias.wire))
             frame = write_frame(prefix, (tag, reply), self._limits)
-            send = connection.defer_frame if more else connection.try_send_frame
+            send = connection.writer.defer_frame if more else connection.writer.try_send_frame
             if frame is not None and send(frame):
                 return
 

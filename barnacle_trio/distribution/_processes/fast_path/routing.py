@@ -35,10 +35,10 @@ class FastMonitors(Monitors):
     def _send_monitor_exit(self, key: table.WatchKey, target: bytes, reason: Any) -> None:
         node = watcher_node(key)
         connection = self._signals.get(node)  # type: ignore[arg-type]  # a str equals its NodeName
-        if connection is not None and connection.supports_fragments:
+        if connection is not None and connection.capabilities.supports_fragments:
             prefix = b"".join((MONITOR_EXIT_PREFIX, target, key))
             frame = write_frame(prefix, reason, self._signals.limits)
-            if frame is not None and connection.try_send_frame(frame):
+            if frame is not None and connection.writer.try_send_frame(frame):
                 return
 
         super()._send_monitor_exit(key, target, reason)
@@ -71,7 +71,7 @@ class FastRouter(Router):
         consumed_bytes, message_count = take_frames(
             data,
             connection.pid_prefix,
-            connection.uses_dist_header,
+            connection.capabilities.uses_dist_header,
             self._limits,
             self._processes.table.by_wire,
             self._processes.table.watches(connection.peer.name),

@@ -36,9 +36,9 @@ class FastRpcClient(RpcClient):
 
     def start_call_nowait(self, node: str, arguments: list[Any]) -> RpcCall | None:
         connection = self._signals.get(node)  # type: ignore[arg-type]  # a str equals its NodeName
-        if connection is None or not connection.supports_fragments:
+        if connection is None or not connection.capabilities.supports_fragments:
             return None
-        if not connection.agreed_bits & _SPAWN_FLAG:
+        if not connection.capabilities.agreed_bits & _SPAWN_FLAG:
             return None
 
         ref = self._processes.identifiers.next_reference()
@@ -48,7 +48,7 @@ class FastRpcClient(RpcClient):
             return None
 
         request = RpcCall(ref, connection.peer.name, self._processes, self._pid)
-        if not connection.try_send_frame(frame):
+        if not connection.writer.try_send_frame(frame):
             del self._processes.calls[ref]
             return None
         return request

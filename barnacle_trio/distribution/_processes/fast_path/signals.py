@@ -22,15 +22,17 @@ class FastSignals(Signals):
     def try_send(self, peer: NodeName, message: control.Message) -> bool:
         connection = self.get(peer)
         if connection is not None and type(message) is control.Send and message.sender is not None:
-            key = (message.sender.wire, message.to.wire, connection.agreed_bits)
+            key = (message.sender.wire, message.to.wire, connection.capabilities.agreed_bits)
             prefix = self._prefixes.get(key)
             if prefix is None:
                 if len(self._prefixes) >= MAX_ROUTES:
                     self._prefixes.clear()
-                prefix = self._prefixes[key] = control.encode_head(message, connection.agreed_bits)
+                prefix = self._prefixes[key] = control.encode_head(
+                    message, connection.capabilities.agreed_bits
+                )
 
             frame = write_frame(prefix, message.payload, self.limits)
-            if frame is not None and connection.try_send_frame(frame):
+            if frame is not None and connection.writer.try_send_frame(frame):
                 return True
 
         return super().try_send(peer, message)

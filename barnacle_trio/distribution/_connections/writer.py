@@ -1,0 +1,316 @@
+"""Writes the outgoing frames of a connection to its stream."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from time import perf_counter
+
+import trio
+
+from barnacle_trio._platform.sockets import Write
+from barnacle_trio._transport import PeerDownReason
+from barnacle_trio._util.on_demand import TaskOnDemand
+from barnacle_trio.distribution._protocol.fragments import FRAGMENT_SIZE, Parties
+from barnacle_trio.distribution._protocol.frames import TICK
+from barnacle_trio.distribution._protocol.probes import FailureDetector
+from barnacle_trio.etf._encode import EncodedParts
+from .network import SocketWriter
+from .send_queue import HIGH_WATER, SendQueue
+from .tls_stream import TlsStream
+
+logger = logging.getLogger("barnacle_trio.node")
+
+# Small frames are deferred up to this size, so that the peer can start on the first batch early.
+MAX_DEFERRED_BYTES = 4096
+# After this many seconds without a write, the next frame is written directly instead of queued.
+DIRECT_WRITE_GAP = 50e-6
+# Replies to a burst of incoming frames are deferred for this many seconds after the last write.
+BURST_WRITE_GAP = 0.01
+
+
+class Writer:
+    """Decides when the frames for one peer are written, and writes them.
+
+    Most frames are written directly by the task that sends them. The writer task takes over for
+    data that the socket does not accept, for large messages, and for frames in quick succession.
+    It keeps the queue until that is empty. At other times, the queue holds only *deferred* frames,
+    which wait to share a write with a later one.
+
+    The task is started on demand, because most connections in a large cluster never need it.
+
+    Args:
+      stream: the stream to the peer.
+      peer: the name of the peer, for log messages.
+      detector: is notified of every write.
+      nursery: runs the writer task.
+      supports_fragments: whether large messages can be sent to the peer in fragments.
+      close_connection: is called if too much data is queued, or if the writer task crashes.
+      on_write_error: is called when a write fails. The writer is closed by then.
+    """
+
+    def __init__(
+        self,
+        stream: trio.abc.Stream,
+        peer: str,
+        detector: FailureDetector,
+        nursery: trio.Nursery,
+        *,
+        supports_fragments: bool,
+        close_connection: Callable[[PeerDownReason], None],
+        on_write_error: Callable[[], None],
+    ) -> None:
+        self._stream = stream
+        self._peer = peer
+        self._detector = detector
+        self._close_connection = close_connection
+        self._on_write_error = on_write_error
+
+        self.sent_messages = 0
+        self.sent_bytes = 0
+        self.in_burst = False  # set by the reader if its last read contained several messages
+
+        self._queue = SendQueue(supports_fragments=supports_fragments)
+        self._writing_bytes = 0  # have left the queue, but the stream has not accepted them yet
+        self._last_write_at = 0.0
+        self._closed = False
+
+        self._task = TaskOnDemand(nursery, self._write_queue, f"write to {peer}")
+        self._task_has_queue = False
+        self._drained = trio.Event()
+        self._has_capacity = trio.Event()
+
+        self._socket: SocketWriter | None = None  # Only sockets without TLS are written directly.
+        self._tick_lock: AbstractContextManager[object] = nullcontext()  # see `tick_from_thread`
+        if isinstance(stream, trio.SocketStream):
+            self._socket = SocketWriter(stream)
+            self._tick_lock = self._socket.lock
+        elif isinstance(stream, TlsStream):
+            stream.enable_write_through()
+            self._tick_lock = stream.write_lock
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The number of bytes that are queued or being written."""
+        return self._queue.size + self._writing_bytes
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write is unfinished."""
+        return self._writing_bytes > 0
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    def send(self, frame: bytes) -> None:
+        """Send a whole frame, including its length field. Frames are sent in order.
+
+        The first frame after an idle period is written to the socket immediately. Frames that
+        follow quickly, and replies to a burst of incoming messages, are joined into one write. If
+        the queue becomes overfull, the connection is closed with the reason ``silent``.
+        """
+        if self._closed:
+            return
+
+        if not self._task_has_queue and self._socket is not None:
+            now = perf_counter()
+            gap = now - self._last_write_at
+            if self.in_burst and gap < BURST_WRITE_GAP and self._can_defer(frame):
+                self._queue.add_frame(frame)
+                self._task.wake()
+                return
+            if self.in_burst or gap > DIRECT_WRITE_GAP:
+                self._last_write_at = now
+                self._write_directly(self._socket, frame, messages=1)
+                return
+
+        self._queue.add_frame(frame)
+        self._hand_over()
+
+    def try_send_frame(self, frame: bytes) -> bool:
+        """Send a small frame, unless the queue is full or holds a large message.
+
+        This is the fast path. If it returns False, the caller must use `send_body` instead.
+        """
+        queue = self._queue
+        if queue.bulk_bytes or queue.frame_bytes >= HIGH_WATER:
+            return False
+
+        if self._task_has_queue:
+            queue.add_frame(frame)
+        else:
+            self.send(frame)
+        return True
+
+    def defer_frame(self, frame: bytes, *, soon: bool = True) -> bool:
+        """Like `try_send_frame`, but let the frame share a write with the next one.
+
+        If no other frame follows, the frame is written after other tasks have run. If ``soon`` is
+        false, it waits for `send_deferred` instead.
+        """
+        if self._task_has_queue or self._closed or not self._can_defer(frame):
+            return self.try_send_frame(frame)
+
+        self._queue.add_frame(frame)
+        if soon:
+            self._task.wake()
+        return True
+
+    def send_deferred(self) -> None:
+        """Send the frames that are still waiting to share a write with a later frame."""
+        if self._task_has_queue or not self._queue.frame_bytes:
+            return
+
+        if self._socket is None:
+            self._hand_over()
+        else:
+            self._write_directly(self._socket, b"", messages=0)
+
+    def send_body(self, body: bytes | EncodedParts, parties: Parties) -> None:
+        """Send an encoded signal of any size. See `SendQueue.add_body` for the order."""
+        size = len(body)
+        if size <= FRAGMENT_SIZE and not self._queue.bulk_bytes:
+            self.send(size.to_bytes(4) + bytes(body))
+        elif not self._closed:
+            self._queue.add_body(body, parties)
+            self._hand_over()
+
+    def send_tick(self) -> None:
+        """Send a tick, unless other data is about to be written anyway."""
+        if not self.waiting_bytes and not self._closed:
+            self.sent_messages -= 1  # A tick does not count as a message.
+            self.send(TICK)
+
+    def tick_from_thread(self, write: Write) -> None:
+        """Send a tick from another thread while the event loop is blocked.
+
+        If a write is unfinished, this continues it instead. Queued frames are not sent. Every
+        write takes the same lock, because the event loop may resume at any moment.
+        """
+        if isinstance(self._stream, TlsStream):
+            self._stream.send_from_thread(TICK, write, lambda: not self._closed)
+        elif self._socket is not None:
+            with self._tick_lock:
+                # Once the connection is closed, its descriptor may belong to another socket.
+                if not self._closed:
+                    self._socket.write_nowait(b"" if self._socket.unsent else TICK, write)
+
+    # -- waiting ----------------------------------------------------------------------------------
+
+    def writable(self, size: int, parties: Parties) -> bool:
+        """Return whether the queue has capacity for a signal of ``size`` bytes."""
+        return self._queue.has_capacity(size, parties)
+
+    async def wait_writable(self, size: int, parties: Parties) -> None:
+        """Wait until `writable` is true for the signal, or the writer is closed."""
+        while not self.writable(size, parties):
+            await self._has_capacity.wait()
+        await trio.lowlevel.checkpoint_if_cancelled()
+
+    async def flush(self) -> None:
+        """Wait until the kernel has accepted all queued data, or the writer is closed."""
+        while self.waiting_bytes:
+            self._hand_over()
+            await self._drained.wait()
+        await trio.lowlevel.checkpoint()
+
+    # -- closing ----------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Discard the unsent data, and all that is sent from now on."""
+        with self._tick_lock:  # The descriptor must stay open until a tick has been written.
+            self._closed = True
+            if self._socket is not None:
+                self._socket.unsent = b""
+
+        self._queue.clear()
+        self._writing_bytes = 0
+        self._task_has_queue = False
+        self._task.cancel()
+        self._drained.set()
+        self._has_capacity.set()
+
+    async def wait_closed(self) -> None:
+        """Wait until the writer task has ended after `close`. This cannot be cancelled."""
+        await self._task.wait_cancelled()
+
+    # -- writing ----------------------------------------------------------------------------------
+
+    def _can_defer(self, frame: bytes) -> bool:
+        return self._queue.frame_bytes + len(frame) < MAX_DEFERRED_BYTES
+
+    def _write_directly(self, socket: SocketWriter, data: bytes, *, messages: int) -> None:
+        """Write the deferred frames, then ``data``. The task writes what the socket refuses."""
+        if self._queue.frame_bytes:
+            deferred = self._queue.take_batch()
+            data = b"".join((*deferred.chunks, data))
+            messages += deferred.messages
+
+        try:
+            with socket.lock:
+                socket.write_nowait(data)
+        except trio.BrokenResourceError:
+            self._handle_write_error()
+            return
+
+        self._detector.record_write()
+        self.sent_messages += messages
+        self.sent_bytes += len(data)
+        if unsent := socket.unsent:
+            self._writing_bytes = len(unsent)
+            self._hand_over()
+
+    def _hand_over(self) -> None:
+        """Let the task write the queue, or close the connection if too much is queued."""
+        if self._queue.is_overfull:
+            logger.warning(
+                "[%s] the peer is not reading (%d bytes are queued); closing the connection",
+                self._peer,
+                self.waiting_bytes,
+            )
+            self._close_connection("silent")
+        else:
+            self._task_has_queue = True
+            self._task.wake()
+
+    async def _write_queue(self) -> None:
+        """Write until the queue is empty. This runs in the writer task."""
+        self._task_has_queue = not self._closed
+        try:
+            while self.waiting_bytes:
+                await self._write_batch()
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            self._handle_write_error()
+        except Exception:
+            logger.exception("[%s] writing ended because of a bug in barnacle-trio", self._peer)
+            self._close_connection("lost")
+
+        self._task_has_queue = False
+        self._drained.set()
+        self._drained = trio.Event()
+
+    async def _write_batch(self) -> None:
+        """Finish the direct write if there is one, or else write the next batch."""
+        chunks: list[bytes | memoryview] = []
+        if not self._writing_bytes:
+            chunks, self._writing_bytes, messages, frees_capacity = self._queue.take_batch()
+            self.sent_messages += messages
+            self.sent_bytes += self._writing_bytes
+            if frees_capacity:
+                self._has_capacity.set()
+                self._has_capacity = trio.Event()
+
+        if self._socket is None:
+            await self._stream.send_all(b"".join(chunks))
+        else:
+            with self._socket.lock:
+                self._socket.write_chunks_nowait(chunks)
+            await self._socket.flush()
+
+        self._writing_bytes = 0
+        self._last_write_at = perf_counter()
+        self._detector.record_write()
+
+    def _handle_write_error(self) -> None:
+        self.close()
+        self._on_write_error()
