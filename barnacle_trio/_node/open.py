@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING
 
+from barnacle_trio._util.exports import publish_loaded_classes
+
 if TYPE_CHECKING:
     from barnacle_trio._names import Match
     from barnacle_trio.distribution._connections.tls_options import TlsOptions
@@ -100,8 +102,9 @@ def open_node(
     peers are notified, all connections are closed, and the name is released.
     """
     arguments = locals()
-    # Imported here because many programs import this function but rarely open a node. This also
-    # loads all modules of the node before it serves any peer.
+    # Imported here because many programs import this function but rarely open a node. This loads
+    # every module that a peer can cause to run, before the node serves any peer.
     from .setup import set_up_node
 
+    publish_loaded_classes()
     return set_up_node(**arguments)

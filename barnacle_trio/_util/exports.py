@@ -5,11 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import import_module
+from importlib.util import resolve_name
 from types import FunctionType
 from typing import ForwardRef
 
 # The private module that defines each public class, for tools that read the source code.
 DEFINING_MODULES: dict[type, str] = {}
+
+# The private module, the name and the public package of each lazy export.
+_lazy_names: list[tuple[str, str, str]] = []
 
 
 def set_public_module(package: str, names: Iterable[str]) -> None:
@@ -19,14 +23,14 @@ def set_public_module(package: str, names: Iterable[str]) -> None:
     """
     for name in names:
         _set_module(getattr(sys.modules[package], name), package)
+    publish_loaded_classes()
 
 
 def _set_module(value: object, package: str) -> None:
-    if isinstance(value, type):
-        defining_module = DEFINING_MODULES.setdefault(value, value.__module__)
-        _bind_annotations(value, defining_module)
-
-    if isinstance(value, type | FunctionType):
+    if isinstance(value, type) and value not in DEFINING_MODULES:
+        _bind_annotations(value, DEFINING_MODULES.setdefault(value, value.__module__))
+        value.__module__ = package
+    elif isinstance(value, FunctionType):
         value.__module__ = package
 
 
@@ -40,35 +44,28 @@ def _bind_annotations(cls: type, module: str) -> None:
 
 
 def lazy_exports(
-    package: str,
-    *,
-    core: Mapping[str, str] | None = None,
-    optional: Mapping[str, str] | None = None,
-    subpackages: Sequence[str] = (),
+    package: str, modules: Mapping[str, str], *, subpackages: Sequence[str] = ()
 ) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
     """Set a package's ``__all__``, and return its ``__getattr__`` and ``__dir__`` (PEP 562).
 
+    The package must also import the names under ``TYPE_CHECKING``, because type checkers and
+    PyInstaller understand only import statements.
+
     Args:
       package: the name of the package.
-      core: modules, and the space-separated names that they provide. All of them are imported when
-        any exported name is first used, so that every class has its public ``__module__`` before
-        an instance exists.
-      optional: the same, for modules that are imported only when one of their own names is used.
+      modules: modules, and the space-separated names that they provide. A module is imported when
+        one of its names is first used.
       subpackages: subpackages that are available as attributes without an explicit import.
     """
     namespace = vars(sys.modules[package])
-    core_sources = _by_name(core or {})
-    sources = core_sources | _by_name(optional or {})
+    sources = {
+        name: resolve_name(module, package)
+        for module, names in modules.items()
+        for name in names.split()
+    }
     namespace["__all__"] = sorted(sources)
-
-    def export(name: str) -> None:
-        module = import_module(sources[name], package)
-        value = getattr(module, name)
-
-        is_private_module = "._" in module.__name__
-        if is_private_module:
-            _set_module(value, package)
-        namespace[name] = value
+    private_sources = {name: module for name, module in sources.items() if "._" in module}
+    _lazy_names.extend((module, name, package) for name, module in private_sources.items())
 
     def __getattr__(name: str) -> object:
         if name in subpackages:
@@ -76,10 +73,12 @@ def lazy_exports(
         if name not in sources:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
-        for needed in (*core_sources, name):
-            if needed not in namespace:
-                export(needed)
-        return namespace[name]
+        value = getattr(import_module(sources[name]), name)
+        if name in private_sources:
+            _set_module(value, package)
+        publish_loaded_classes()
+        namespace[name] = value
+        return value
 
     def __dir__() -> list[str]:
         return sorted({*namespace, *sources})
@@ -87,5 +86,13 @@ def lazy_exports(
     return __getattr__, __dir__
 
 
-def _by_name(modules: Mapping[str, str]) -> dict[str, str]:
-    return {name: module for module, names in modules.items() for name in names.split()}
+def publish_loaded_classes() -> None:
+    """Set ``__module__`` of all lazily exported classes that are defined so far.
+
+    A program gets instances of classes that it never names, such as exceptions and events. So call
+    this after an import that loads such classes.
+    """
+    for module, name, package in _lazy_names:
+        value = getattr(sys.modules.get(module), name, None)
+        if isinstance(value, type):
+            _set_module(value, package)

@@ -9,8 +9,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import barnacle_trio
+from barnacle_trio._barnacle.api import open_barnacle
 from barnacle_trio._names import NodeName
 from barnacle_trio._node.erl_flags import erl_flags
+from barnacle_trio._node.open import open_node
 from barnacle_trio._node.options import NAME_VARIABLE, NodeOptions
 from barnacle_trio._node.setup import options_from_environment
 from barnacle_trio._strategy import SERVE_MODE, AnyStrategy, ServeMode, Strategy, strategy_label
@@ -63,14 +65,14 @@ async def open_session(settings: ClientSettings) -> AsyncIterator[Session]:
     quiet_start = QuietStart()
 
     async with (
-        barnacle_trio.open_node(
+        open_node(
             options,
             cookie=settings.cookie,
             tls=settings.tls,
             epmd=settings.epmd,
             max_message=settings.max_message,
         ) as node,
-        barnacle_trio.open_barnacle(strategy, node, name="client") as barnacle,
+        open_barnacle(strategy, node, name="client") as barnacle,
         open_background("the client") as nursery,
     ):
         reachability = Reachability(node.name, barnacle, label, settings.connect_timeout)

@@ -18,7 +18,7 @@ else:
     # These exports are lazy because `python -m barnacle_trio.epmd` must start quickly.
     __getattr__, __dir__ = _exports.lazy_exports(
         __name__,
-        core={
+        {
             "._client": "Registration lookup names open_registration",
             "._mapper": "Epmd FixedPort PortMapper",
             "._server": "serve_epmd",

@@ -3,7 +3,7 @@
 import ast
 import copy
 import dataclasses
-import importlib
+import importlib.util
 import inspect
 import pickle  # noqa: TID251 - only the tests' own pickles are loaded
 import subprocess
@@ -34,7 +34,7 @@ def run(program):
 
 
 def loaded_modules(program, *prefixes):
-    modules = run(f"{program}; import sys; print(*sorted(sys.modules))").split()
+    modules = run(f"{program}\nimport sys; print(*sorted(sys.modules))").split()
     return [module for module in modules if module.startswith(prefixes)]
 
 
@@ -63,8 +63,47 @@ def test_strategies_load_separately():
 
 
 def test_node_loads_no_libraries_for_worker_processes():
-    program = "from barnacle_trio import open_node"
+    program = "from barnacle_trio import Node"
     assert loaded_modules(program, "multiprocessing", "trio_parallel") == []
+
+
+@pytest.mark.parametrize("names", ["epmd, open_barnacle, open_node", "remote"])
+def test_names_load_without_the_node(names):
+    program = f"from barnacle_trio import {names}"
+    assert loaded_modules(program, "barnacle_trio._node.node", "barnacle_trio._global") == []
+
+
+CLIENT_PROGRAM = """
+import contextlib
+from barnacle_trio import blocking, epmd, remote
+
+@remote
+def double(number: int) -> int: ...
+
+with contextlib.suppress(blocking.ClusterUnreachable):
+    blocking.Client(epmd([]), cookie="c" * 20, connect_timeout=0.01).run(double, 1)
+"""
+
+UNUSED_BY_CALLERS = (
+    "barnacle_trio._barnacle.remote_control",
+    "barnacle_trio._execution.process_pool",
+    "barnacle_trio._execution.worker_main",
+    "barnacle_trio._global.member",
+    "barnacle_trio._jobs.scheduler",
+    "barnacle_trio._jobs.worker",
+    "barnacle_trio._pubsub",
+    "barnacle_trio._remote.serving",
+    "barnacle_trio._status.render",
+    "barnacle_trio._streams.server",
+    "barnacle_trio.distribution._connections.tls_options",
+    "barnacle_trio.epmd._server",
+)
+
+
+def test_client_loads_no_unused_features():
+    assert all(map(importlib.util.find_spec, UNUSED_BY_CALLERS)), "a module was renamed"
+    libraries = ("asyncio", "logging.handlers", "multiprocessing", "pickle")
+    assert loaded_modules(CLIENT_PROGRAM, *UNUSED_BY_CALLERS, *libraries) == []
 
 
 NODE_PROGRAM = """
@@ -194,6 +233,31 @@ except Exception as error:
     print(type(error))
 """
     assert run(program) == "<class 'barnacle_trio.PeerUnreachable'>\n"
+
+
+PRIVATE_CLASSES_PROGRAM = """
+import sys
+print(*(
+    name
+    for module in [module for name, module in sys.modules.items() if name.startswith("barnacle")]
+    for name, value in vars(module).items()
+    if name in sys.modules["barnacle_trio"].__all__
+    and isinstance(value, type)
+    and "._" in value.__module__
+))
+"""
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "from barnacle_trio import open_node; open_node()",
+        "from barnacle_trio import open_barnacle",
+        "from barnacle_trio import blocking",
+    ],
+)
+def test_loaded_classes_have_a_public_module(program):
+    assert run(program + PRIVATE_CLASSES_PROGRAM).split() == []
 
 
 def test_type_hints_of_dataclasses_resolve():
