@@ -14,8 +14,9 @@ MIN_WINDOW_BYTES = MAX_BUFFER_BYTES
 MAX_WINDOW_BYTES = 8 * 1024 * 1024
 MAX_TOTAL_GROWTH_BYTES = 64 * 1024 * 1024  # For all streams that a node reads.
 
-# A window grows if it was read within the first number of round trips, and shrinks if that took
-# longer than the second.
+# The duration of a round, in round trips, decides how the window changes. If it is close to one,
+# the network has mostly been idle.
+GROW_FAST_BELOW_ROUND_TRIPS = 1.25
 GROW_BELOW_ROUND_TRIPS = 2
 SHRINK_ABOVE_ROUND_TRIPS = 4
 
@@ -81,7 +82,10 @@ class Window:
         if not self._has_waited or duration > SHRINK_ABOVE_ROUND_TRIPS * self._shortest_round:
             self._resize(self.size * 3 // 4)
         elif duration < GROW_BELOW_ROUND_TRIPS * self._shortest_round:
-            self._resize(self.size * 2)
+            # Even a slow reader waits in its first round, so that one proves little.
+            has_grown = self.size > MIN_WINDOW_BYTES
+            is_fast = has_grown and duration < GROW_FAST_BELOW_ROUND_TRIPS * self._shortest_round
+            self._resize(self.size * (4 if is_fast else 2))
 
         self._round_started_at = now
         self._round_end = self._granted

@@ -85,6 +85,12 @@ async def test_window_grows_to_its_limit_for_a_fast_reader(far, autojump_clock):
         assert far.unread <= MAX_WINDOW_ITEMS + 2
 
 
+async def test_window_reaches_its_limit_within_a_few_round_trips(far, autojump_clock):
+    async with far.open() as items:
+        round_trips = 60 / await far.read(items, 60)
+        assert round_trips < 8.5
+
+
 async def test_window_stays_small_for_a_slow_reader(far, autojump_clock):
     async with far.open() as items:
         await far.read(items, 30, pause=0.1)
