@@ -363,6 +363,24 @@ async def test_status_detects_slow_peer(autojump_clock, network):
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
+async def test_own_stall_does_not_make_a_peer_slow(is_reachable, autojump_clock, network, caplog):
+    async with network.open_node(A) as a, network.open_node(B):
+        await a.connect(B)
+        await trio.sleep(1.1)
+        if not is_reachable:
+            network.cut(A, B)
+
+        a._runtime.manager.probe(B)
+        autojump_clock.jump(3)
+        await trio.sleep(0.1)
+        assert a.status().peers[B].answer_s < 1
+        assert "is slow" not in caplog.text
+
+        await trio.sleep(3)
+        assert (a.status().peers[B].condition == "up") is is_reachable
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
 async def test_undelivered_with_fake_retransmits(
     is_reachable, autojump_clock, network, monkeypatch, caplog
 ):

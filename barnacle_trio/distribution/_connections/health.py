@@ -21,6 +21,7 @@ class Health:
     def __init__(self, now: float) -> None:
         self.answer_s: float | None = None  # round-trip time of the last probe, or the wait so far
         self.probed_at: float | None = None  # when the oldest unanswered probe was sent
+        self._own_delay = 0.0  # seconds since then in which this node could not read the reply
         self.last_probe_at = now
         self.is_slow = False  # whether the peer replies late, or has stopped reading
         self.undelivered = False  # whether we hear the peer, but its host acknowledges nothing
@@ -31,11 +32,21 @@ class Health:
         self.last_probe_at = now
         if self.probed_at is None:
             self.probed_at = now
+            self._own_delay = 0.0
 
-    def record_probe_reply(self, now: float) -> None:
+    def record_own_delay(self, now: float, due_at: float) -> None:
+        """Do not blame the peer for the time since ``due_at``, in which this node was stalled."""
         if self.probed_at is not None:
-            self.answer_s = now - self.probed_at
-            self.probed_at = None
+            self._own_delay += max(0.0, now - max(due_at, self.probed_at))
+
+    def record_probe_reply(self, now: float) -> float | None:
+        """Return the round-trip time, or None if no probe was unanswered."""
+        if self.probed_at is None:
+            return None
+
+        self.answer_s = max(0.0, now - self.probed_at - self._own_delay)
+        self.probed_at = None
+        return self.answer_s
 
     def record_retransmits(self, retransmits: int, received_bytes: int, silence_s: float) -> None:
         """Update ``undelivered``. ``retransmits`` is for the oldest unacknowledged data."""
@@ -51,8 +62,9 @@ class Health:
 
     def update(self, now: float, waiting_bytes: int, *, is_local: bool) -> bool:
         """Update ``is_slow``, and return whether it changed. A local peer is never slow."""
-        if self.probed_at is not None and now - self.probed_at > (self.answer_s or 0.0):
-            self.answer_s = now - self.probed_at
+        waited = 0.0 if self.probed_at is None else now - self.probed_at - self._own_delay
+        if waited > (self.answer_s or 0.0):
+            self.answer_s = waited
         replies_late = (self.answer_s or 0.0) > SLOW_REPLY_SECONDS
 
         if waiting_bytes <= SLOW_BACKLOG_BYTES:
