@@ -337,7 +337,7 @@ class Router:
         """
         return 0
 
-    def on_frame(self, connection: Connection, body: bytes) -> None:
+    def on_frame(self, connection: Connection, body: bytes | memoryview) -> None:
         """Handle one frame. Raises `RemoteProtocolError` if the connection must be closed."""
         has_header = connection.capabilities.uses_dist_header
         if has_header and is_fragment(body):
@@ -346,7 +346,7 @@ class Router:
                 return
             message, size = reassembled
         else:
-            message = control.parse(body, self._limits, uses_dist_header=has_header)
+            message = control.parse(bytes(body), self._limits, uses_dist_header=has_header)
             size = len(body)
 
         peer = connection.peer.name

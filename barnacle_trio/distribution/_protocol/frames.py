@@ -13,6 +13,7 @@ from __future__ import annotations
 import struct
 from enum import IntFlag
 from functools import lru_cache
+from typing import TypeVar
 
 from barnacle_trio._errors import RemoteProtocolError
 
@@ -146,6 +147,8 @@ MAX_FRAME_BYTES = 64 * 1024 * 1024
 
 TICK = bytes(4)  # an empty frame, which only shows that the sender is alive
 
+Data = TypeVar("Data", bytes, memoryview)
+
 _LENGTH = struct.Struct(">I")
 _SMALL_READ_BYTES = 4096  # Smaller reads are merged into a shared buffer.
 _MAX_TAIL_BYTES = 65_536  # A new buffer is started at this size.
@@ -170,16 +173,19 @@ class FrameDecoder:
         self._missing = 0  # bytes of the unfinished body that are still to come
         # The received part of that body. Large reads are kept as they are, small ones merged in
         # `_tail`. So no read takes much more memory than its size, and each byte is copied once.
-        self._parts: list[bytes | bytearray] = []
+        self._parts: list[bytes | bytearray | memoryview] = []
         self._tail = bytearray()
         self._failed = False
 
-    def feed(self, data: bytes) -> list[bytes]:
-        """Add data, and return the bodies of all frames that it completes. A tick is ``b""``."""
+    def feed(self, data: Data) -> list[Data | bytes]:
+        """Add data, and return the bodies of all frames that it completes. A tick is ``b""``.
+
+        If ``data`` is a view, the bodies that lie wholly within it are views too.
+        """
         if self._failed:
             raise RuntimeError("the decoder has already failed; close the connection")
 
-        frames: list[bytes] = []
+        frames: list[Data | bytes] = []
         end = len(data)
         offset = self._finish_header(data, frames) if self._header else 0
         if self._missing:
@@ -233,7 +239,7 @@ class FrameDecoder:
         self._tail = bytearray()
         return buffered
 
-    def _finish_header(self, data: bytes, frames: list[bytes]) -> int:
+    def _finish_header(self, data: Data, frames: list[Data | bytes]) -> int:
         """Add data to an incomplete length field, and return the number of bytes consumed."""
         header = self._header
         offset = min(4 - len(header), len(data))
@@ -245,7 +251,7 @@ class FrameDecoder:
                 frames.append(b"")
         return offset
 
-    def _finish_body(self, data: bytes, offset: int, frames: list[bytes]) -> int:
+    def _finish_body(self, data: Data, offset: int, frames: list[Data | bytes]) -> int:
         """Add data to the incomplete body, and return the offset after the bytes consumed."""
         part = data[offset : offset + self._missing]
         self._missing -= len(part)
@@ -265,7 +271,7 @@ class FrameDecoder:
             self._tail = bytearray()
         return offset + len(part)
 
-    def _read_length(self, data: bytes | bytearray, offset: int) -> int:
+    def _read_length(self, data: bytes | bytearray | memoryview, offset: int) -> int:
         size: int = _LENGTH.unpack_from(data, offset)[0]
         if size > self._max_frame:
             self._failed = True
