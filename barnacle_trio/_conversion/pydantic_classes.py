@@ -61,7 +61,8 @@ def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:
     base_model = sys.modules["pydantic.main"].BaseModel
     if getattr_static(model, "model_validate") is getattr_static(base_model, "model_validate"):
         # This is all that the method does, and calling the method would take half as long again.
-        return lambda values: model.__pydantic_validator__.validate_python(
+        attributes = vars(model)  # A rebuild replaces the validator, and `getattr` is slow here.
+        return lambda values: attributes["__pydantic_validator__"].validate_python(
             values, by_name=True, by_alias=False
         )
     if not is_sqlmodel(model):
