@@ -126,9 +126,9 @@ class RunningCalls:
     def __iter__(self) -> Iterator[RunningCall]:
         return iter(tuple(self._calls))
 
-    def add(self, call: RunningCall) -> None:
+    def add(self, call: RunningCall, now: float) -> None:
         """Record that a call starts."""
-        call.started_at = trio.current_time()
+        call.started_at = now
         self._calls[call] = None
         if call.cancelled_at is not None:  # A thread may start a call before the loop learns of it.
             self.mark_cancelled(call)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from time import perf_counter
 from types import TracebackType
 from typing import Any, Self, TypeAlias
@@ -75,7 +75,7 @@ class Feeder:
         self._buffered_bytes = 0
         self._last_result_bytes = 0
         self._is_reader_waiting = False
-        self._changed = trio.lowlevel.ParkingLot()
+        self._changed: trio.Event | None = None  # Set while `run` waits for a change.
 
         self._last_checkpoint = perf_counter()
         self._blocked_seconds = 0.0
@@ -105,7 +105,7 @@ class Feeder:
                 self.error = error
 
             while self._pending:
-                await self._changed.park()
+                await self._wait_for_change()
         finally:
             for job in self._pending:
                 self._submitter.cancel(job)
@@ -116,7 +116,7 @@ class Feeder:
 
         # Raising cancels the `async with` block, so let the reader handle the last result first.
         while not (self.is_finished and self._is_reader_waiting):
-            await self._changed.park()
+            await self._wait_for_change()
         raise self.error
 
     async def _submit_all(self, arguments: Arguments) -> None:
@@ -164,7 +164,7 @@ class Feeder:
         self._submitter.step()
         await trio.lowlevel.checkpoint()
         while not self._has_capacity():
-            await self._changed.park()
+            await self._wait_for_change()
 
         self._get_submitter()  # Raises if the node was closed.
         self._last_checkpoint = perf_counter()
@@ -189,13 +189,20 @@ class Feeder:
             )
 
     def job_sent(self, job: PendingJob) -> None:
+        self._remove_unsent(job)
+
+    def job_done(self, job: PendingJob, result: Job, size: int) -> None:
+        self._finish(job, result, size)
+
+    def _remove_unsent(self, job: PendingJob) -> None:
         if job in self._unsent:
             self._unsent.remove(job)
             self._buffered_bytes -= len(job.payload)
             self._notify()
 
-    def job_done(self, job: PendingJob, result: Job, size: int) -> None:
-        self.job_sent(job)  # A job can fail before it is sent.
+    def _finish(self, job: PendingJob, result: Job, size: int) -> None:
+        if not job.attempt:  # It has failed before it was sent.
+            self._remove_unsent(job)
         self._pending.remove(job)
         self._deliver(result, size)
         if not self._pending:
@@ -205,8 +212,10 @@ class Feeder:
         self._buffered_bytes += size
         self._last_result_bytes = size
         self._is_reader_waiting = False
-        with suppress(trio.BrokenResourceError):  # The reader has closed the channel.
+        try:
             self._send.send_nowait((result, size))
+        except trio.BrokenResourceError:  # The reader has closed the channel.
+            return
 
     def result_read(self, size: int) -> None:
         """Record that a result of ``size`` bytes was read, which makes room for more jobs."""
@@ -219,9 +228,14 @@ class Feeder:
         self._is_reader_waiting = True
         self._notify()
 
+    async def _wait_for_change(self) -> None:
+        self._changed = trio.Event()
+        await self._changed.wait()
+
     def _notify(self) -> None:
-        if self._changed:
-            self._changed.unpark()
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
 
 
 class JobResults(trio.abc.ReceiveChannel[Job[Result]]):

@@ -15,7 +15,7 @@ from .averages import MovingAverage
 from .backlog import Backlog
 from .job import Job, JobTimeoutError
 from .pending import PendingJob, ReceivedGrant, WorkerLink
-from .protocol import ENTRY_BYTES, BacklogReport
+from .protocol import ENTRY_BYTES, SHARED_MESSAGE_BYTES, BacklogReport
 from .roster import Roster
 from .routing import Prober, Routing
 
@@ -23,9 +23,8 @@ from .routing import Prober, Routing
 # must be sent again if the worker returns it.
 MAX_JOB_OFFER_BYTES = 1024
 MAX_CALL_OFFER_BYTES = 65 * 1024
-# From this many waiting jobs, a worker that takes several in one turn gets no offers. Its grants
-# cost a round trip, but far fewer messages.
-MIN_JOBS_TO_SHARE_TURNS = 10
+# The offers in one message. With more, the submitter would be idle while the worker runs them all.
+MAX_OFFERED_JOBS = 25
 # Seconds for which a retried job waits for a different worker before it may go to the same one.
 OTHER_WORKER_TIMEOUT = 0.05
 # Seconds for which a worker gets no jobs after it refused a gen_server call.
@@ -67,7 +66,7 @@ class DispatcherOutput(Protocol):
     def send_jobs(self, worker: WorkerLink, grant: int | None, jobs: list[PendingJob]) -> None:
         """Send jobs to a worker, in reply to the grant (permission to send) numbered ``grant``.
 
-        If ``grant`` is None, ``jobs`` holds a single job that the worker has not asked for.
+        If ``grant`` is None, the worker has not asked for the jobs.
         """
 
     def send_cancel(self, worker: WorkerLink, attempt: int) -> None:
@@ -308,14 +307,13 @@ class Dispatcher:
 
             # A retried job is sent alone, so that a job that kills its worker does not cause the
             # loss of other jobs again.
-            is_retry = job.is_retry
             total_bytes += len(job.payload) + ENTRY_BYTES
-            if jobs and (is_retry or total_bytes > grant.target_bytes):
+            if jobs and (job.is_retry or total_bytes > grant.target_bytes):
                 break
 
             self._begin_attempt(job, worker, now)
             jobs.append(job)
-            if is_retry:
+            if job.is_retry:
                 break
 
         return jobs
@@ -324,6 +322,7 @@ class Dispatcher:
         """Send jobs to the least busy workers, as long as those seem to have free slots."""
         excluded: set[WorkerLink] = set()
         is_candidate = partial(self._takes_offers, excluded)
+        offers: dict[WorkerLink, list[PendingJob]] = {}
 
         while self.backlog.length and (worker := self.roster.least_busy(is_candidate)):
             job = self.backlog.next_for(worker, now, self._routing.filter_for(worker, now))
@@ -336,7 +335,11 @@ class Dispatcher:
                 self._reserve([worker], now)
             else:
                 self._begin_attempt(job, worker, now)
-                self._output.send_jobs(worker, None, [job])
+                offers.setdefault(worker, []).append(job)
+
+        for worker, jobs in offers.items():
+            for group in _group_offers(jobs):
+                self._output.send_jobs(worker, None, group)
 
     def _may_offer(self, job: PendingJob, worker: WorkerLink) -> bool:
         # A node drops a message that exceeds its limit, and the job would then wait for ever.
@@ -347,8 +350,6 @@ class Dispatcher:
         if worker in excluded:
             return False
         if worker.has_queue:
-            if self.backlog.length >= MIN_JOBS_TO_SHARE_TURNS and worker.capacity > worker.slots:
-                return False
             return not worker.reserved and len(worker.attempts) < worker.slots
         if self._is_nested:
             return True  # The worker's current jobs may all be waiting for the next one.
@@ -437,6 +438,7 @@ class Dispatcher:
             self._give_up(job, worker, error)
 
     def _retry(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
+        job.is_retry = True
         job.last_worker = worker
         job.may_go_ahead = False
         if worker.backoff_until > now:
@@ -496,6 +498,20 @@ class Dispatcher:
         next_due = self.backlog.report(now).waiting_since + NO_WORKER_WARNING_DELAY
         self._next_worker_check = max(next_due, now + NO_WORKER_CHECK_INTERVAL)
         return self._next_worker_check
+
+
+def _group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
+    """Divide jobs into messages. A retried job is sent alone, as it is for a grant."""
+    groups: list[list[PendingJob]] = []
+    free_bytes = 0
+    for job in jobs:
+        size = SHARED_MESSAGE_BYTES if job.is_retry else len(job.payload) + ENTRY_BYTES
+        if size > free_bytes or len(groups[-1]) == MAX_OFFERED_JOBS:
+            groups.append([])
+            free_bytes = SHARED_MESSAGE_BYTES
+        groups[-1].append(job)
+        free_bytes -= size
+    return groups
 
 
 def process_down(worker: WorkerLink, reason: Any) -> ProcessDown:

@@ -53,16 +53,13 @@ class PendingJob:
     shed_error: Exception | None = None  # The job fails with this if it is returned unstarted.
     needs_grant: bool = False
     may_go_ahead: bool = False  # See `pipeline.py`. It must not change while the job waits.
-    last_worker: WorkerLink | None = None
+    is_retry: bool = False
+    last_worker: WorkerLink | None = None  # Where the attempt before a retry ran.
 
     # The current attempt.
     worker: WorkerLink | None = None
     attempt: int = 0
     sent_at: float = 0.0
-
-    @property
-    def is_retry(self) -> bool:
-        return self.last_worker is not None
 
 
 class Fit(Enum):

@@ -151,7 +151,7 @@ def open_envelope(message: Any) -> tuple[Pid, tuple[Any, ...]] | None:
 def encode_payload(term: Any, limits: Limits) -> Payload:
     """Encode an argument or a result. Large `bytes` in it are immutable, so they are not copied."""
     payload = encode_bare(term, limits=limits, head=ETF_VERSION)
-    if isinstance(payload, EncodedParts) and len(payload) < MIN_PART_BYTES * len(payload.parts):
+    if type(payload) is EncodedParts and len(payload) < MIN_PART_BYTES * len(payload.parts):
         return bytes(payload)
     return payload
 
@@ -161,16 +161,18 @@ def pack_payload(payload: Payload, *, may_split: bool) -> Any:
 
     The receiver gets the large binary in the middle of such a list without copying it.
     """
-    if may_split and isinstance(payload, EncodedParts) and (parts := split(payload)):
+    if isinstance(payload, bytes):
+        return payload
+    if may_split and (parts := split(payload)):
         return parts
     return as_binary(payload)
 
 
 def packed_size(packed: Any) -> int | None:
     """Return the size of the payload in a term from `pack_payload`, or None if it is malformed."""
+    if type(packed) is bytes:
+        return len(packed)
     match packed:
-        case bytes():
-            return len(packed)
         case list([bytes(), bytes(), bytes()]):
             return sum(map(len, packed))
     return None

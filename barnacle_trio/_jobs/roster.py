@@ -60,9 +60,9 @@ class Roster:
 
     def set_capacity(self, worker: WorkerLink, capacity: int) -> None:
         """Record how many jobs a worker takes at once."""
-        if capacity != worker.capacity:
-            worker.capacity = capacity
-            self.is_stale = True
+        if capacity != worker.capacity and worker in self.available:
+            self.capacity += max(worker.slots, capacity) - max(worker.slots, worker.capacity)
+        worker.capacity = capacity
 
     def set_closing(self, worker: WorkerLink) -> None:
         """Record that a worker starts no more jobs."""

@@ -275,13 +275,19 @@ class Scheduler:
 
     # -- requests without a grant -----------------------------------------------------------------
 
-    def offer(self, request: JobRequest, now: float) -> None:
-        """Start a job if a slot is free for it, and refuse it otherwise."""
-        has_rivals = self._queue.length or self._resuming.length or self._batch > 1
-        if not has_rivals and self._can_open_turn() and self._is_eligible(now, None, request.lane):
-            self._open_turn(request, now)
-        elif self._enqueue(request):
-            self._offers.append(request)
+    def offer(self, requests: list[JobRequest], now: float) -> None:
+        """Start the jobs of one submitter for which a slot is free, and refuse the others."""
+        size = self._turn_size.jobs if self._turn_size.is_serial else 1
+        for start in range(0, len(requests), size):
+            group = requests[start : start + size]
+            lane = group[0].lane
+            has_rivals = self._queue.length or self._resuming.length or self._batch > 1
+            if has_rivals or not self._can_open_turn() or not self._is_eligible(now, None, lane):
+                self._offers += filter(self._enqueue, group)
+                continue
+
+            turn = self._create_turn(lane, now)
+            self._occupy_slot(turn, self._assign(group, turn), now)
 
     def add_name_call(self, request: JobRequest) -> None:
         """Queue a job that arrived as a gen_server call to the worker's registered name.
@@ -303,7 +309,7 @@ class Scheduler:
         is_batched = self._batch > 1
 
         if not has_capacity or not (slot_expected_soon or others_wait or is_batched):
-            self.offer(request, now)
+            self.offer([request], now)
         elif self._enqueue(request):
             self._pid_calls.add(request)
             if not is_batched:  # Callers that poll can only fill a batch by waiting here.
@@ -471,10 +477,7 @@ class Scheduler:
 
     def _open_turn(self, first: Reservation | JobRequest, now: float) -> None:
         """Occupy a slot with a new turn, and assign queued jobs or grants to that turn."""
-        turn = Turn(first.lane.level, is_packed=self._turn_size.is_serial)
-        if self._backpressure is not None and turn.level is Level.TOP:
-            self._backpressure.record_progress(now)
-
+        turn = self._create_turn(first.lane, now)
         item: Reservation | JobRequest | None = first
         size = 0
         while item is not None:
@@ -487,7 +490,15 @@ class Scheduler:
             turn.lanes.add(item.lane)
             self._queue.rotate(item.lane)
             item = self._choose(now, turn.level) if size < self._batch else None
+        self._occupy_slot(turn, size, now)
 
+    def _create_turn(self, lane: Lane, now: float) -> Turn:
+        if self._backpressure is not None and lane.level is Level.TOP:
+            self._backpressure.record_progress(now)
+        return Turn(lane.level, {lane}, is_packed=self._turn_size.is_serial)
+
+    def _occupy_slot(self, turn: Turn, size: int, now: float) -> None:
+        """Give a slot to a turn, which has or awaits ``size`` jobs."""
         if turn.is_packed and size > 1:
             self._packed_turns[turn] = size
         self._used_slots += 1

@@ -185,8 +185,7 @@ class SubmitterSession:
         if grant is not None:
             self._scheduler.answer(self.reservation, grant, requests, now)
         else:
-            for request in requests:
-                self._scheduler.offer(request, now)
+            self._scheduler.offer(requests, now)
 
     def _accept(self, entry: Any) -> JobRequest | None:
         """Return the request for a job that has arrived, or None if the job cannot run."""

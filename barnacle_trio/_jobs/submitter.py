@@ -207,8 +207,8 @@ class Submitter:
         self._endpoint.wake()
 
     def submit(self, job: PendingJob) -> None:
-        """Queue a job. Try to send it immediately, unless it has to wait behind others."""
-        if self._dispatcher.backlog.length:
+        """Queue a job. Send it immediately if it is the only one, or else soon, with others."""
+        if self._dispatcher.submitted or self._dispatcher.backlog.length:
             self.add(job)
         else:
             self._dispatcher.add(job, trio.current_time())

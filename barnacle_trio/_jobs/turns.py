@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import trio
 
-from barnacle_trio._execution.executor import Executor
+from barnacle_trio._execution.executor import CallSpec, Executor
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.running import RunningCall, RunningCalls, current_call
@@ -26,10 +26,10 @@ class TurnListener(Protocol):
     def count_running(self, change: int) -> None:
         """Adjust the number of running jobs."""
 
-    def job_ended(self, request: JobRequest, result: Any, call: RunningCall) -> None:
+    def job_ended(self, request: JobRequest, result: Any, call: RunningCall, now: float) -> None:
         """Handle the outcome of a job: its encoded result, a `Failure`, or `CANCELLED`."""
 
-    def turn_ended(self, turn: Turn, completed: int) -> None:
+    def turn_ended(self, turn: Turn, completed: int, now: float) -> None:
         """Free the slot of a turn. `job_ended` has already been called for its finished jobs."""
 
     def refuse(self, requests: list[JobRequest]) -> None:
@@ -113,28 +113,27 @@ class RunningTurn:
         self._scheduler = scheduler
         self._function_takes_batches = is_batched
 
-        groups = _group(turn.requests, is_batched)
-        self._calls = [_FunctionCall(name, self, group) for group in groups]
         self._completed = 0
         # The results of short jobs are sent together, at the end of the turn.
         self._defers_results = not is_batched
 
         self._nested_waits = 0
-        self._slot_waiters = trio.lowlevel.ParkingLot()
+        self._slot_returned: trio.Event | None = None  # Exists while tasks wait for the slot.
 
-        running.add(self._calls[0])
+        self._calls: list[_FunctionCall] = []
+        specs: list[CallSpec] = []
+        for group in _group(turn.requests, is_batched):
+            call = _FunctionCall(name, self, group)
+            call_context = context.copy()
+            call_context.run(call.enter_context)
+            argument = [request.argument for request in group] if is_batched else group[0].argument
+            self._calls.append(call)
+            specs.append(((argument,), call_context))
+
+        running.add(self._calls[0], turn.started_at)
         listener.count_running(len(self._calls[0].requests))
-        prepared = [self._prepare(call, context) for call in self._calls]
-        self._submission = executor.submit_serial(prepared, self._on_done)
+        self._submission = executor.submit_serial(specs, self._on_done)
         self._submission.on_wait = self._on_wait
-
-    def _prepare(self, call: _FunctionCall, base: Context) -> tuple[tuple[Any], Context]:
-        context = base.copy()
-        context.run(call.enter_context)
-
-        if self._function_takes_batches:
-            return ([request.argument for request in call.requests],), context
-        return (call.requests[0].argument,), context
 
     def cancel(self, request: JobRequest) -> None:
         """Cancel the function call that runs a job, if all jobs of that call are cancelled."""
@@ -143,7 +142,7 @@ class RunningTurn:
             if request in call.requests and call.is_cancelled:
                 self._running.mark_cancelled(call)
                 self._submission.cancel(index)
-                self._slot_waiters.unpark_all()
+                self.resume()
 
     def shorten(self) -> None:
         """Give back the jobs that have not started, and stop holding back finished results."""
@@ -163,29 +162,31 @@ class RunningTurn:
             self.shorten()
 
     def _on_done(self, index: int, result: Any) -> None:
+        now = trio.current_time()
         call = self._calls[index]
         call.is_over = True
         self._completed += 1
         self._running.remove(call)
-        if self._completed < len(self._calls):
-            self._running.add(self._calls[self._completed])
 
         if self._function_takes_batches:
             for request, item in zip(call.requests, _split(result, call), strict=True):
-                self._listener.job_ended(request, item, call)
+                self._listener.job_ended(request, item, call, now)
         else:
-            self._listener.job_ended(call.requests[0], result, call)
+            self._listener.job_ended(call.requests[0], result, call, now)
 
         if self._completed == len(self._calls):
             self._listener.count_running(-len(call.requests))
-            self._end()
-        elif not self._defers_results:
-            next_call = self._calls[self._completed]
+            self._end(now)
+            return
+
+        next_call = self._calls[self._completed]
+        self._running.add(next_call, now)
+        if not self._defers_results:
             self._listener.count_running(len(next_call.requests) - len(call.requests))
             self._listener.wake()
 
-    def _end(self) -> None:
-        self._slot_waiters.unpark_all()
+    def _end(self, now: float) -> None:
+        self.resume()
         self._turn.is_serial = self._submission.is_serial
         self._turn.seconds_per_job = self._submission.seconds_per_call
 
@@ -196,7 +197,7 @@ class RunningTurn:
         self._turn.requests.clear()
         del self._submission
 
-        self._listener.turn_ended(self._turn, self._completed)
+        self._listener.turn_ended(self._turn, self._completed, now)
 
     # -- nested jobs ------------------------------------------------------------------------------
 
@@ -205,7 +206,7 @@ class RunningTurn:
         self._nested_waits += 1
         self.shorten()
         self._scheduler.suspend(self._turn, holds_lock=holds_lock)
-        self._slot_waiters.unpark_all()  # A job has no slot while any of its tasks waits for jobs.
+        self.resume()  # A job has no slot while any of its tasks waits for jobs.
         self._listener.wake()
 
     async def reacquire_slot(self, call: _FunctionCall, *, holds_lock: bool) -> None:
@@ -219,12 +220,15 @@ class RunningTurn:
 
         # The wait is shielded, because a job can catch a timeout around its nested job and go on.
         if self._turn.is_suspended and not call.is_cancelled and not call.is_over:
+            self._slot_returned = self._slot_returned or trio.Event()
             with trio.CancelScope(shield=True):
-                await self._slot_waiters.park()
+                await self._slot_returned.wait()
 
     def resume(self) -> None:
         """Continue the tasks that wait in `reacquire_slot`."""
-        self._slot_waiters.unpark_all()
+        if self._slot_returned is not None:
+            self._slot_returned.set()
+            self._slot_returned = None
 
 
 def _group(requests: list[JobRequest], is_batched: bool) -> list[list[JobRequest]]:

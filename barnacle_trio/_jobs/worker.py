@@ -59,7 +59,7 @@ class WorkerObserver(Protocol):
     def job_cancelled(self) -> None:
         """Count a job that has arrived here, and that nobody waits for any more."""
 
-    def job_ended(self, started_at: float, *, is_cancelled: bool, is_ok: bool) -> None:
+    def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         """Count a job that has run."""
 
     def backlog_reported(self, pid: Pid, report: BacklogReport, abandoned: int, now: float) -> None:
@@ -367,7 +367,7 @@ class JobWorker:
         self._running_jobs += change
         self._processes.jobs[self._options.name, "running"] += change
 
-    def job_ended(self, request: JobRequest, result: Any, call: RunningCall) -> None:
+    def job_ended(self, request: JobRequest, result: Any, call: RunningCall, now: float) -> None:
         if isinstance(result, protocol.Payload):
             is_ok = True
             status = OK
@@ -384,17 +384,19 @@ class JobWorker:
             if was_stopped:
                 observer.job_cancelled()
             is_cancelled = request.is_cancelled or was_stopped
-            observer.job_ended(call.started_at, is_cancelled=is_cancelled, is_ok=is_ok)
+            observer.job_ended(call.started_at, now, is_cancelled=is_cancelled, is_ok=is_ok)
 
         if not request.is_cancelled:
             owner: RequestOwner = request.owner
             owner.finish(request, status, payload, result if status is ERROR else None)
 
-    def turn_ended(self, turn: Turn, completed: int) -> None:
+    def turn_ended(self, turn: Turn, completed: int, now: float) -> None:
         del self._turns[turn]
-        self._scheduler.finish(turn, completed, trio.current_time())
-        self._turn_waiters.unpark()
-        self._step()
+        self._scheduler.finish(turn, completed, now)
+        if self._is_stopped:
+            self._turn_waiters.unpark()
+        else:
+            self._step()
 
     def _describe_failure(self, request: JobRequest, failure: Any) -> tuple[Atom, bytes]:
         """Return the status and the encoded reason to report for a failed or cancelled job."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 import typing
 from collections import abc
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, NamedTuple
 
@@ -62,6 +63,11 @@ class Signature:
         self._required: list[tuple[int | None, str | None]] = []  # Index and keyword.
         for parameter in self._signature.parameters.values():
             self._add_parameter(parameter, hints.get(parameter.name, Any))
+        # The numbers of positional arguments that need no further check, if there are no keywords.
+        needs_keywords = any(index is None for index, _keyword in self._required)
+        self._plain_counts = range(
+            len(self._required), 0 if needs_keywords else len(self._positional) + 1
+        )
 
         result = hints.get("return", Any)
         origin = typing.get_origin(result) or result
@@ -150,20 +156,24 @@ class Signature:
 
     def dump_request(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Atom, Any]:
         """Return the term for a call. Raises `TypeError` or `ConversionError`."""
-        self.check_binding(args, kwargs)
-        terms = []
-        for index, value in enumerate(args):
-            slot = self._positional_slot(index)
-            terms.append(self._convert(slot.dump, value, slot))
-        if not kwargs:
-            return {ARGS: terms}
+        if kwargs or len(args) not in self._plain_counts:
+            self.check_binding(args, kwargs)
 
-        keywords = {}
-        for name, value in kwargs.items():
-            slot = self._keyword_slot(name)
-            # The keys of ``**kwargs`` are user data, which must not become atoms.
-            keywords[self._keys.get(name, name)] = self._convert(slot.dump, value, slot)
-        return {ARGS: terms, KWARGS: keywords}
+        terms: list[Any] = []
+        request: dict[Atom, Any] = {ARGS: terms}
+        slots = self._positional if self._extra_positional is None else self._variadic_slots()
+        try:
+            for value, slot in zip(args, slots, strict=False):
+                terms.append(slot.dump(value))
+            if kwargs:
+                keywords = request[KWARGS] = {}
+                for name, value in kwargs.items():
+                    slot = self._keyword_slot(name)
+                    # The keys of ``**kwargs`` are user data, which must not become atoms.
+                    keywords[self._keys.get(name, name)] = slot.dump(value)
+        except ConversionError as error:
+            raise self._locate(error, slot) from error.__cause__
+        return request
 
     def load_request(self, request: Any) -> tuple[list[Any], dict[str, Any]]:
         """Return the arguments in the term for a call. Raises `TypeError` or `ConversionError`."""
@@ -171,22 +181,26 @@ class Signature:
         if type(request) is dict:
             terms = request.get(ARGS, [])
             keywords = named_items(request[KWARGS]) if KWARGS in request else {}
-        if isinstance(terms, Exception):  # From `Binder`.
-            raise terms
         if type(terms) is not list or keywords is None:
+            if isinstance(terms, Exception):  # From `Binder`.
+                raise terms
             raise TypeError(
                 f"{self.name}(): expected a map with the list `args` and the keywords `kwargs`, "
                 f"got {_outline(request)}"
             )
+        if keywords or len(terms) not in self._plain_counts:
+            self.check_binding(terms, keywords)
 
-        self.check_binding(terms, keywords)
         args = []
-        for index, term in enumerate(terms):
-            slot = self._positional_slot(index)
-            args.append(self._convert(slot.load, term, slot))
-        for name, term in keywords.items():
-            slot = self._keyword_slot(name)
-            keywords[name] = self._convert(slot.load, term, slot)
+        slots = self._positional if self._extra_positional is None else self._variadic_slots()
+        try:
+            for term, slot in zip(terms, slots, strict=False):
+                args.append(slot.load(term))
+            for name, term in keywords.items():
+                slot = self._keyword_slot(name)
+                keywords[name] = slot.load(term)
+        except ConversionError as error:
+            raise self._locate(error, slot) from error.__cause__
         return args, keywords
 
     def erpc_request(self, terms: Sequence[Any]) -> dict[Atom, Any]:
@@ -235,11 +249,11 @@ class Signature:
         signature = self.name + _format_signature(self._signature, {})
         return TypeError(f"{self.name}(): {problem}; the signature is {signature}")
 
-    def _positional_slot(self, index: int) -> _Slot:
-        slot = self._extra_positional
-        if slot is None or index < len(self._positional):
-            return self._positional[index]
-        return slot._replace(position=f"{slot.position}[{index - len(self._positional)}]")
+    def _variadic_slots(self) -> Iterator[_Slot]:
+        yield from self._positional
+        if (slot := self._extra_positional) is not None:
+            for index in itertools.count():
+                yield slot._replace(position=f"{slot.position}[{index}]")
 
     def _keyword_slot(self, name: str) -> _Slot:
         slot = self._extra_keywords
@@ -251,18 +265,20 @@ class Signature:
 
     def dump_result(self, value: Any) -> Any:
         """Return the term for the result of a call, or for an item of a stream."""
-        return self._convert(self._result.dump, value, self._result)
+        try:
+            return self._result.dump(value)
+        except ConversionError as error:
+            raise self._locate(error, self._result) from error.__cause__
 
     def load_result(self, term: Any) -> Any:
         """Return the result of a call, or an item of a stream."""
-        return self._convert(self._result.load, term, self._result)
-
-    def _convert(self, convert: Callable[[Any], Any], value: Any, slot: _Slot) -> Any:
         try:
-            return convert(value)
+            return self._result.load(term)
         except ConversionError as error:
-            located = error.within(f"{self.name}(): {slot.position}")
-            raise located.with_traceback(None) from error.__cause__
+            raise self._locate(error, self._result) from error.__cause__
+
+    def _locate(self, error: ConversionError, slot: _Slot) -> ConversionError:
+        return error.within(f"{self.name}(): {slot.position}").with_traceback(None)
 
 
 def _outline(request: Any) -> str:

@@ -152,8 +152,7 @@ class ServedFunction:
     def job_cancelled(self) -> None:
         self._cancelled.add(trio.current_time(), 1)
 
-    def job_ended(self, started_at: float, *, is_cancelled: bool, is_ok: bool) -> None:
-        now = trio.current_time()
+    def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         result: RunResult = "cancelled" if is_cancelled else "ok" if is_ok else "error"
         self._counters.record_run(now, now - started_at, result)
 

@@ -51,7 +51,12 @@ class Soon:
         self._is_in_block = True
 
     def __exit__(self, *_exc_info: object) -> None:
-        self._is_in_block = False
+        # A second round sends the result of a call that a thread has finished during the first.
+        try:
+            if self._functions:
+                self.flush()
+        finally:
+            self._is_in_block = False
         if self._functions:
             self.flush()
 

@@ -83,7 +83,7 @@ class SimulatedWorker:
         self.requests.update({(submitter, request.key): request for request in requests})
 
         if grant is None:
-            self.scheduler.offer(*requests, self.world.now)
+            self.scheduler.offer(requests, self.world.now)
         else:
             self.scheduler.answer(reservation, grant, requests, self.world.now)
         self.scheduler.reserve(reservation, demand)

@@ -1,0 +1,101 @@
+"""Enforces ``timeout`` and ``start_timeout`` for the calls of one `Node.run_many` block."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+
+import trio
+
+from barnacle_trio._jobs.job import Job
+from barnacle_trio._jobs.pending import PendingJob
+from barnacle_trio._jobs.submitter import Submitter
+from .directory import Directory
+from .function import CallOptions, Definition
+
+
+class BlockTimeouts:
+    """The clocks of a block's unfinished calls.
+
+    Arguments are read ahead. The time for which a call waits behind other calls of the block does
+    not count against its timeouts, or reading ahead would make calls fail.
+    """
+
+    def __init__(
+        self,
+        submitter: Submitter,
+        directory: Directory,
+        definition: Definition,
+        options: CallOptions,
+    ) -> None:
+        self._submitter = submitter
+        self._directory = directory
+        self._definition = definition
+        self._options = options
+        self._started_at: OrderedDict[PendingJob, float] = OrderedDict()  # The earliest is first.
+        self._last_progress = -math.inf  # When a call last went to a worker, or ended there.
+        self._last_result_at = -math.inf  # When a worker last finished a call.
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start the tasks that fail overdue calls."""
+        if self._options.timeout < math.inf:
+            nursery.start_soon(self._time_out_calls)
+        if self._options.start_timeout < math.inf:
+            nursery.start_soon(self._shed_calls)
+
+    def job_created(self, job: PendingJob) -> None:
+        self._started_at[job] = trio.current_time()
+
+    def job_sent(self, job: PendingJob) -> None:
+        self._restart_if_held_up(job, job.sent_at)
+        self._last_progress = job.sent_at
+
+    def job_done(self, job: PendingJob, result: Job) -> None:
+        del self._started_at[job]
+        now = trio.current_time()
+        if result.node is not None:
+            self._last_result_at = now
+        if job.attempt:
+            self._last_progress = now
+
+    def _restart_if_held_up(self, job: PendingJob, now: float) -> bool:
+        """Restart the clock of a waiting call if other calls of the block have run meanwhile."""
+        if self._last_progress < self._started_at[job] or job.is_retry:
+            return False
+
+        self._started_at[job] = now
+        self._started_at.move_to_end(job)
+        return True
+
+    async def _time_out_calls(self) -> None:
+        while True:
+            now = trio.current_time()
+            next_deadline = now + self._options.timeout
+            while self._started_at:
+                job, start = next(iter(self._started_at.items()))
+                if start + self._options.timeout > now:
+                    next_deadline = start + self._options.timeout
+                    break
+                if job.worker is None and self._restart_if_held_up(job, trio.current_time()):
+                    continue
+
+                self._submitter.cancel(job)
+                error = self._directory.timeout_error(self._definition, self._options)
+                job.owner.job_done(job, Job(job.argument, error=error), 0)
+            await trio.sleep_until(next_deadline)
+
+    async def _shed_calls(self) -> None:
+        start_timeout = self._options.start_timeout
+        while True:
+            now = trio.current_time()
+            next_deadline = now + start_timeout
+            # While a worker holds a call of the block, the others wait behind that call.
+            if all(job.worker is None for job in self._started_at):
+                for job in list(self._started_at):
+                    deadline = max(job.queued_at, self._last_result_at) + start_timeout
+                    if deadline > now:
+                        next_deadline = min(next_deadline, deadline)
+                    else:
+                        error = self._directory.overloaded_error(self._definition, self._options)
+                        self._submitter.shed(job, error)
+            await trio.sleep_until(next_deadline)
