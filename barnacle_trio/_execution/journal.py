@@ -1,55 +1,56 @@
 """A file through which a worker process and its parent agree on how far a series of calls has got.
 
-The worker appends the result of a call, and then checks that the series was not stopped before it
-starts the next call. The parent stops the series, and then reads the results. So only the call
-after those results can be running, and no later one will start.
+Both append to it, so the system puts their writes in one order. The worker appends the result of a
+call, and starts the next call only if the file has nothing but its results. The parent stops the
+series by appending a byte, and reads the results before that byte. So only the call after those
+results can be running, and no later one will start.
 
 The file is in memory. Unlike a pipe, it does not wake the parent for each result.
 """
 
 from __future__ import annotations
 
-import os
 import weakref
 from io import FileIO
 
 MAX_JOURNAL_BYTES = 256 * 1024
 
-# The first byte of the file says whether the series was stopped. Each result follows its length.
-_GO = b"\0"
-_STOP = b"\1"
-_LENGTH_BYTES = 4
+_STOP = b"\0"
+_LENGTH_BYTES = 4  # Each result follows its length.
 
 
 class SeriesJournal:
     """One process's handle for the file at ``path``."""
 
     def __init__(self, path: str) -> None:
-        self._file = FileIO(path, "r+")
+        self._file = FileIO(path, "a+")
+        self._appended_bytes = 0
         # It stays open after the end of the worker, because its results may not have been read yet.
         weakref.finalize(self, self._file.close)
 
+    def begin(self) -> None:
+        """In the worker, begin a series."""
+        self._appended_bytes = 0
+
     def append(self, result: bytes) -> bool:
-        """In the worker, record the result of a call. Return whether the next call may start."""
-        if self._file.seek(0, os.SEEK_END) + len(result) > MAX_JOURNAL_BYTES:
+        """In the worker, record the result of a call. If that fails, the series must end."""
+        self._appended_bytes += _LENGTH_BYTES + len(result)
+        if self._appended_bytes > MAX_JOURNAL_BYTES:
             return False
 
         record = len(result).to_bytes(_LENGTH_BYTES) + result
-        is_complete = self._file.write(record) == len(record)
-        self._file.seek(0)
-        return is_complete and self._file.read(len(_GO)) == _GO
+        return self._file.write(record) == len(record) and self._file.tell() == self._appended_bytes
 
-    def reset(self) -> None:
+    def clear(self) -> None:
         """In the parent, prepare for the next series."""
-        self._file.seek(0)
-        self._file.write(_GO)
-        self._file.truncate()
+        self._file.truncate(0)
 
     def stop(self) -> list[bytes]:
         """In the parent, keep further calls from starting, and return the results so far."""
-        self._file.seek(0)
         self._file.write(_STOP)
-        data = self._file.readall()
+        size = self._file.tell() - len(_STOP)
+        self._file.seek(0)
+        data = self._file.read(size)
 
         results = []
         start = _LENGTH_BYTES

@@ -32,6 +32,11 @@ def _find_dumps() -> Callable[[object], bytes]:
     return dumps  # type: ignore[no-any-return]
 
 
+def pickle_now(value: object) -> object:
+    """Pickle a value, and return an object that cannot fail to pickle, and unpickles as it."""
+    return _Deferred(partial(pickle.loads, dumps(value)))
+
+
 def picklable_or_repr(value: object) -> object:
     """Return a value if it survives pickling, and otherwise its `repr`."""
     try:

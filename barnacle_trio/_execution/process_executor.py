@@ -149,7 +149,7 @@ async def _call(
     encode: Encoder | None = None,
 ) -> Any:
     """Call a function in a worker. Return its result or a `Failure`; raise if the worker dies."""
-    async with pool.borrow_for_call(name, function) as worker:
+    async with pool.borrow(name, function, pool.call_limit) as worker:
         result = await worker.call(worker_main.call, function, args)
     return complete(result, encode)
 
@@ -191,14 +191,13 @@ class ProcessExecutor(Executor):
 
         try:
             await self._active_streams.acquire(buffer, self.name)
-            await self._pool.stream_limit.acquire(buffer, self.name)
-            async with self._pool.borrow(self._function) as worker:
+            limit = self._pool.stream_limit
+            async with self._pool.borrow(self.name, self._function, limit) as worker:
                 stream = _WorkerStream(
                     worker, buffer, partial(self._active_streams.release, buffer)
                 )
                 return await stream.run(self.name, self._function, args)
         finally:
-            self._pool.stream_limit.release(buffer)
             self._active_streams.release(buffer)
 
 

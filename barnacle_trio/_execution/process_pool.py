@@ -118,31 +118,25 @@ class ProcessPool:
         return self._stream_limit
 
     @asynccontextmanager
-    async def borrow(self, function: Callable[..., Any]) -> AsyncIterator[WorkerProcess]:
-        """Lend out an idle process, or a new one that has imported ``function``.
+    async def borrow(
+        self, name: str, function: Callable[..., Any], limit: CapacityLimit
+    ) -> AsyncIterator[WorkerProcess]:
+        """Lend out an idle process, or a new one that has imported ``function``, within ``limit``.
 
         If the caller is cancelled while a process starts, that process is kept for the next caller.
-        Otherwise, callers with a short timeout would never get one.
+        Otherwise, callers with a short timeout would never get one. ``name`` is for logs.
         """
-        worker = await self._acquire(function)
-        try:
-            await trio.lowlevel.checkpoint_if_cancelled()
-            yield worker
-        finally:
-            self._release(worker)
-
-    @asynccontextmanager
-    async def borrow_for_call(
-        self, name: str, function: Callable[..., Any]
-    ) -> AsyncIterator[WorkerProcess]:
-        """Like `borrow`, within `call_limit`. ``name`` is the function's name, for logs."""
         holder = object()
-        await self.call_limit.acquire(holder, name)
+        await limit.acquire(holder, name)
         try:
-            async with self.borrow(function) as worker:
+            worker = await self._acquire(function)
+            try:
+                await trio.lowlevel.checkpoint_if_cancelled()
                 yield worker
+            finally:
+                self._release(worker)
         finally:
-            self.call_limit.release(holder)
+            limit.release(holder)
 
     async def _acquire(self, function: Callable[..., Any]) -> WorkerProcess:
         if self._is_open is None:

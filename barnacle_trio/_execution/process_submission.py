@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle  # noqa: TID251 - only for this program and its own processes
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any
 
 import trio
@@ -14,7 +15,7 @@ from .containment import call_contained
 from .executor import CallSpec, Encoder, Executor, Submission
 from .failure import Failure, sole_exception
 from .journal import SeriesJournal
-from .pickling import PickledFailure, dumps
+from .pickling import PickledFailure, pickle_now
 from .process_pool import ProcessPool, WorkerProcess
 
 # Seconds after which a series is stopped, so that its results do not wait for a slow call.
@@ -25,7 +26,7 @@ class _Series:
     """Consecutive calls that a worker process is running. ``first`` is the index of the first."""
 
     def __init__(self, journal: SeriesJournal, first: int) -> None:
-        journal.reset()
+        journal.clear()
         self._journal = journal
         self._last = first
         self.is_stopped = trio.Event()
@@ -71,27 +72,24 @@ class ProcessSubmission(Submission):
 
     async def _run(self) -> Any:
         """Run one or more calls. Return the result of the last, and deliver the others."""
-        async with self._pool.borrow_for_call(self._executor.name, self._function) as worker:
-            reply = await self._run_series(worker)
-            if reply is None:
-                args, _context = self._calls[self._index]
-                reply = await worker.call(worker_main.call_timed, self._function, args)
-                self._record_time(reply.seconds)
-        return complete(reply.result, self._executor.encode)
+        pool = self._pool
+        async with pool.borrow(self._executor.name, self._function, pool.call_limit) as worker:
+            result, count, seconds = await self._run_series(worker)
+        self._record_time(seconds, count)
+        return complete(result, self._executor.encode)
 
-    async def _run_series(self, worker: WorkerProcess) -> worker_main.TimedResult | None:
-        """Run calls together, if possible. Return None if the current call has not started."""
-        first = self._index
-        if worker.journal is None or (arguments := self._pickle_series()) is None:
-            return None
+    async def _run_series(self, worker: WorkerProcess) -> Any:
+        """Run the current call, and if possible the next ones. Return a `SeriesReply`."""
+        call = partial(worker.call, worker_main.call_series, self._function)
+        if worker.journal is None or (calls := self._pickle_series()) is None:
+            args, _context = self._calls[self._index]
+            return await call([args])
 
-        series = self._series = _Series(worker.journal, first)
+        series = self._series = _Series(worker.journal, self._index)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._deliver_once_stopped, series)
-                reply: worker_main.TimedResult = await worker.call(
-                    worker_main.call_series, self._function, arguments
-                )
+                reply = await call(calls)
                 series.stop()
         except BaseExceptionGroup as group:
             error = sole_exception(group)
@@ -99,18 +97,15 @@ class ProcessSubmission(Submission):
         finally:
             self._stop_and_deliver(series)
             self._series = None
+        return reply
 
-        self._record_time(reply.seconds, reply.calls)
-        # The process may have recorded its last result, and seen only then that it has to stop.
-        return reply if self._index < first + reply.calls else None
-
-    def _pickle_series(self) -> bytes | None:
+    def _pickle_series(self) -> object | None:
         """Return the arguments up to the next cancelled call, or None if they form no series."""
         end = min((i for i in self._cancelled if i >= self._index), default=len(self._calls))
         if end - self._index < 2:
             return None
         try:
-            return dumps([args for args, _context in self._calls[self._index : end]])
+            return pickle_now([args for args, _context in self._calls[self._index : end]])
         except Exception:  # This must fail only the call whose argument causes it.
             return None
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-import pickle  # noqa: TID251 - only for this program and its own processes
 import signal
 import socket
 import sys
@@ -40,6 +39,9 @@ ITEM_POLL_TIMEOUT = 0.25
 STREAM_LOST = "the worker process of this stream has died"
 
 LogLevels: TypeAlias = dict[str, int]  # By logger name.
+# The last result of a series, the number of calls that have run, and the seconds that they took.
+# A class would take longer to pickle than many calls take to run.
+SeriesReply: TypeAlias = tuple[Any, int, float]
 
 
 class LogAddress(NamedTuple):
@@ -201,37 +203,25 @@ def call(function: Callable[..., Any], args: Sequence[Any]) -> Any:
         return PickledFailure.capture(error)  # noqa: ASYNC104 - see above
 
 
-class TimedResult(NamedTuple):
-    """What `call` has returned for the last of some calls, and the time that all of them took."""
-
-    result: Any
-    calls: int
-    seconds: float
-
-
 _journal: list[SeriesJournal] = []  # Holds at most one element.
 
 
 def open_journal(path: str) -> None:
-    """Prepare this process for `call_series`."""
+    """Prepare this process for a series of several calls."""
     _journal[:] = [SeriesJournal(path)]
 
 
-def call_timed(function: Callable[..., Any], args: Sequence[Any]) -> TimedResult:
-    """Like `call`, and measure the time."""
-    start = perf_counter()
-    return TimedResult(call(function, args), 1, perf_counter() - start)
-
-
-def call_series(function: Callable[..., Any], pickled_calls: bytes) -> TimedResult:
+def call_series(function: Callable[..., Any], calls: Sequence[Sequence[Any]]) -> SeriesReply:
     """Make calls until the series is stopped. The results before the last go to the journal."""
-    calls = pickle.loads(pickled_calls)  # noqa: S301 - from the parent
+    for journal in _journal:
+        journal.begin()
+
     start = perf_counter()
     for count, args in enumerate(calls, 1):
         result = call(function, args)
         if count == len(calls) or not _record(result):
             break
-    return TimedResult(result, count, perf_counter() - start)
+    return result, count, perf_counter() - start
 
 
 def _record(result: Any) -> bool:
