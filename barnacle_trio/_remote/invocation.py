@@ -172,14 +172,11 @@ async def _finish_call(call: _Call, result: Awaitable[Any]) -> Any:
 def _async_call_handler(invoker: Invoker) -> Handler:
     async def handle(request: Any) -> Any:
         with _Call(invoker, request) as call:
-            return call.complete(await _resolve(call.start()))
+            result = call.start()
+            # The plain wrapper of an async function may return a value.
+            return call.complete(await result if inspect.isawaitable(result) else result)
 
     return handle
-
-
-async def _resolve(result: Any) -> Any:
-    """Await a result if necessary. The plain wrapper of an async function may return a value."""
-    return await result if inspect.isawaitable(result) else result
 
 
 # -- batches --------------------------------------------------------------------------------------
@@ -280,7 +277,8 @@ async def _finish_batch(batch: _Batch, results: Awaitable[Any]) -> Any:
 def _async_batch_handler(invoker: Invoker) -> Handler:
     async def handle(requests: Any) -> Any:
         with _Batch(invoker, requests) as batch:
-            batch.complete(await _resolve(batch.start()))
+            results = batch.start()
+            batch.complete(await results if inspect.isawaitable(results) else results)
         return batch.reply()
 
     return handle

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import inspect
-import itertools
 import typing
 from collections import abc
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, NamedTuple
 
@@ -161,9 +160,10 @@ class Signature:
 
         terms: list[Any] = []
         request: dict[Atom, Any] = {ARGS: terms}
-        slots = self._positional if self._extra_positional is None else self._variadic_slots()
+        slots = self._slots_for(len(args))
         try:
-            for value, slot in zip(args, slots, strict=False):
+            for value in args:
+                slot = slots[len(terms)]
                 terms.append(slot.dump(value))
             if kwargs:
                 keywords = request[KWARGS] = {}
@@ -191,10 +191,11 @@ class Signature:
         if keywords or len(terms) not in self._plain_counts:
             self.check_binding(terms, keywords)
 
-        args = []
-        slots = self._positional if self._extra_positional is None else self._variadic_slots()
+        args: list[Any] = []
+        slots = self._slots_for(len(terms))
         try:
-            for term, slot in zip(terms, slots, strict=False):
+            for term in terms:
+                slot = slots[len(args)]
                 args.append(slot.load(term))
             for name, term in keywords.items():
                 slot = self._keyword_slot(name)
@@ -249,11 +250,13 @@ class Signature:
         signature = self.name + _format_signature(self._signature, {})
         return TypeError(f"{self.name}(): {problem}; the signature is {signature}")
 
-    def _variadic_slots(self) -> Iterator[_Slot]:
-        yield from self._positional
-        if (slot := self._extra_positional) is not None:
-            for index in itertools.count():
-                yield slot._replace(position=f"{slot.position}[{index}]")
+    def _slots_for(self, count: int) -> list[_Slot]:
+        """Return the slots for at least ``count`` positional arguments."""
+        slot = self._extra_positional
+        if slot is None:
+            return self._positional
+        indexes = range(count - len(self._positional))
+        return self._positional + [slot._replace(position=f"{slot.position}[{i}]") for i in indexes]
 
     def _keyword_slot(self, name: str) -> _Slot:
         slot = self._extra_keywords
