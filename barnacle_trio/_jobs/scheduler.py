@@ -90,7 +90,7 @@ class Scheduler:
         batch: int,
         local: str,
         max_suspended: int | None = None,
-        backpressure: Backpressure | None = None,
+        backpressure: Backpressure,
     ) -> None:
         self._output = output
         self._slots = slots
@@ -238,7 +238,7 @@ class Scheduler:
 
     def _grant_ahead(self, now: float) -> None:
         waiting = [reservation for reservation in self._pipelined if reservation.demand]
-        if not waiting or self._is_draining or self._paused_until(now) is not None:
+        if not waiting or self._is_draining or self._backpressure.paused_until(now) is not None:
             return
 
         window = math.ceil(self._window() / len(waiting))
@@ -421,7 +421,7 @@ class Scheduler:
             self._refuse_queued(self._offers)
             self._offers = []
 
-        paused_until = self._paused_until(now)
+        paused_until = self._backpressure.paused_until(now)
         return self._next_expiry if paused_until is None else min(self._next_expiry, paused_until)
 
     def _can_open_turn(self) -> bool:
@@ -432,9 +432,6 @@ class Scheduler:
     def _choose(self, now: float, level: Level | None = None) -> Reservation | JobRequest | None:
         """Return what gets the next free slot, or joins a turn at ``level``."""
         return self._queue.choose(now + self.min_time_left, partial(self._is_eligible, now, level))
-
-    def _paused_until(self, now: float) -> float | None:
-        return None if self._backpressure is None else self._backpressure.paused_until(now)
 
     def _expire_at(self, deadlines: OrderedDict[Any, float], key: Any, deadline: float) -> None:
         deadlines[key] = deadline
@@ -493,7 +490,7 @@ class Scheduler:
         self._occupy_slot(turn, size, now)
 
     def _create_turn(self, lane: Lane, now: float) -> Turn:
-        if self._backpressure is not None and lane.level is Level.TOP:
+        if lane.level is Level.TOP:
             self._backpressure.record_progress(now)
         return Turn(lane.level, {lane}, is_packed=self._turn_size.is_serial)
 
@@ -577,7 +574,7 @@ class Scheduler:
         if level not in (None, lane.level) or not self._has_slot_for(lane.level):
             return False
         if lane.level is Level.TOP:
-            is_paused = level is None and self._paused_until(now) is not None
+            is_paused = level is None and self._backpressure.paused_until(now) is not None
             if is_paused or self.suspended_turns >= self._max_suspended:
                 return False
         if lane.node in self._stalled_nodes:

@@ -22,21 +22,20 @@ class TurnSize:
 
     def __init__(self, jobs: int) -> None:
         self.jobs = jobs
+        self.is_serial = False
         self._jobs_without_wait = 0
-
-    @property
-    def is_serial(self) -> bool:
-        return self._jobs_without_wait >= SERIAL_STREAK
 
     def record_wait(self) -> None:
         """Record that a job in the event loop has begun to wait."""
         if self.is_serial:
             self.jobs = 1
+        self.is_serial = False
         self._jobs_without_wait = 0
 
     def record_turn(self, turn: Turn, completed: int, run_time: float, used_slots: int) -> None:
         """Take a finished turn, which has kept its slot for ``run_time`` seconds per job."""
         self._jobs_without_wait = self._jobs_without_wait + completed if turn.is_serial else 0
+        self.is_serial = self._jobs_without_wait >= SERIAL_STREAK
 
         # Time in queues and switches of threads does not make a job long: smaller turns would only
         # add more of it. But the turns in all used slots may have to share one core.

@@ -172,8 +172,9 @@ class JobWorker:
         self._running_calls = executors.running
         self._context = copy_context()
         self._context.run(is_serving_peer.set, True)
-        backpressure = None if options.declaration is None else Backpressure(self.wake)
-        self._context.run(current_backpressure.set, backpressure)
+        backpressure = Backpressure(self.wake)
+        is_remote_function = options.declaration is not None
+        self._context.run(current_backpressure.set, backpressure if is_remote_function else None)
         self._failure_kinds = CrashDeduplicator()
 
         uses_threads = isinstance(self._executor, ThreadExecutor)
@@ -391,6 +392,8 @@ class JobWorker:
             owner.finish(request, status, payload, result if status is ERROR else None)
 
     def turn_ended(self, turn: Turn, completed: int, now: float) -> None:
+        if not self._is_stopped:  # The submitters need not wait for the bookkeeping.
+            self._sessions.send_results()
         del self._turns[turn]
         self._scheduler.finish(turn, completed, now)
         if self._is_stopped:

@@ -8,6 +8,7 @@ from collections import Counter
 
 import pytest
 
+from barnacle_trio._jobs.backpressure import Backpressure
 from barnacle_trio._jobs.dispatcher import Dispatcher
 from barnacle_trio._jobs.pending import PendingJob, ReceivedGrant, RetryPolicy
 from barnacle_trio._jobs.protocol import SHARED_MESSAGE_BYTES, Level
@@ -65,7 +66,7 @@ class SimulatedWorker:
         self.pid = Pid(Atom(f"worker{number}@h"), 1, 0, 1)
         self.slots = world.random.choice([1, 1, 3])
         self.batch = world.random.choice([1, 1, 4])
-        self.scheduler = Scheduler(self, slots=self.slots, batch=self.batch, local="local")
+        self.scheduler = Scheduler(self, slots=self.slots, batch=self.batch, local="local", backpressure=Backpressure(lambda: None))
         self.reservations = {}
         self.requests = {}
         self.turns = {}  # The calls of each turn that have not started.

@@ -8,7 +8,7 @@ rules come from OTP's "Distribution Protocol", and from "Processes" in its refer
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -58,7 +58,7 @@ class Processes:
         self.signals = signals
         self.work = work
         self.left = False  # Whether the node was closed.
-        self.jobs: Counter[tuple[str, JobState]] = Counter()  # Reported in the node's status.
+        self.jobs: dict[tuple[str, JobState], int] = defaultdict(int)  # For the node's status.
         # The outgoing calls, keyed by encoded reference. A call uses the same reference as the
         # alias for its reply and as the reference of its monitor.
         self.calls: dict[bytes, PendingReply] = {}
