@@ -501,11 +501,11 @@ class Dispatcher:
 
 
 def _group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
-    """Divide jobs into messages. A retried job is sent alone, as it is for a grant."""
+    """Divide jobs into messages that every node accepts. A larger job gets its own."""
     groups: list[list[PendingJob]] = []
     free_bytes = 0
     for job in jobs:
-        size = SHARED_MESSAGE_BYTES if job.is_retry else len(job.payload) + ENTRY_BYTES
+        size = len(job.payload) + ENTRY_BYTES
         if size > free_bytes or len(groups[-1]) == MAX_OFFERED_JOBS:
             groups.append([])
             free_bytes = SHARED_MESSAGE_BYTES

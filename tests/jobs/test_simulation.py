@@ -66,7 +66,13 @@ class SimulatedWorker:
         self.pid = Pid(Atom(f"worker{number}@h"), 1, 0, 1)
         self.slots = world.random.choice([1, 1, 3])
         self.batch = world.random.choice([1, 1, 4])
-        self.scheduler = Scheduler(self, slots=self.slots, batch=self.batch, local="local", backpressure=Backpressure(lambda: None))
+        self.scheduler = Scheduler(
+            self,
+            slots=self.slots,
+            batch=self.batch,
+            local="local",
+            backpressure=Backpressure(lambda: None),
+        )
         self.reservations = {}
         self.requests = {}
         self.turns = {}  # The calls of each turn that have not started.

@@ -27,6 +27,12 @@ async def work(seconds: float) -> float:
     return seconds
 
 
+@remote
+async def maybe_sleep(seconds: int) -> None:
+    if seconds:
+        await trio.sleep(seconds)
+
+
 @asynccontextmanager
 async def open_distant(*functions, workers=1):
     """Yield a caller and its workers, `ROUND_TRIP` away."""
@@ -66,6 +72,29 @@ async def test_call_takes_one_round_trip(autojump_clock, workers, length):
     function = size.options(timeout=5)
     async with open_distant(size, workers=workers) as (caller, *_):
         assert await measure(caller, caller.run, function, bytes(length)) == (2, 1)
+
+
+async def run_together(caller, function, arguments):
+    async with trio.open_nursery() as nursery:
+        for argument in arguments:
+            nursery.start_soon(caller.run, function, argument)
+
+
+async def test_concurrent_calls_share_messages_and_a_round_trip(autojump_clock):
+    async with open_distant(size) as (caller, _):
+        await run_together(caller, size, [b""] * 100)  # The worker learns that it never waits.
+        messages, round_trips = await measure(caller, run_together, caller, size, [b""] * 100)
+
+    assert messages < 50
+    assert round_trips == 1
+
+
+async def test_concurrent_calls_overlap_as_soon_as_they_wait(autojump_clock):
+    async with open_distant(maybe_sleep) as (caller, _):
+        for _ in range(3):
+            await run_together(caller, maybe_sleep, [0] * 100)
+        with trio.fail_after(1 + 5 * ROUND_TRIP):
+            await run_together(caller, maybe_sleep, [1] * 100)
 
 
 async def test_messages_of_a_stream_do_not_grow_with_the_workers(autojump_clock):

@@ -123,3 +123,25 @@ async def test_argument_beyond_the_limit_of_an_idle_worker_fails():
         with pytest.raises(ProcessDown, match="system_limit"):
             await caller.run(call, bytes(66_000))
         nursery.cancel_scope.cancel()
+
+
+async def test_concurrent_calls_together_exceed_the_limit_of_their_worker():
+    @remote
+    async def measure(data: bytes) -> int:
+        return len(data)
+
+    async def call():
+        assert await caller.run(function, bytes(10_000)) == 10_000
+
+    async with (
+        open_node(unique("small"), cookie=COOKIE, max_message=20_000) as worker,
+        open_node(unique("caller"), cookie=COOKIE) as caller,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(worker.serve, measure)
+        function = measure.options(node=worker.name, timeout=10)
+        await call()
+        async with trio.open_nursery() as calls:
+            for _ in range(30):
+                calls.start_soon(call)
+        nursery.cancel_scope.cancel()
