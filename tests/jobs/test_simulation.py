@@ -250,3 +250,23 @@ def test_lost_worker_takes_its_grants_along():
     assert dispatcher._grants == []
     assert dispatcher.cancel_all() == [job]
     assert dispatcher.backlog.length == 0
+
+
+def test_worker_that_has_left_is_forgotten_after_its_last_job():
+    world = World(0)
+    submitter = SimulatedSubmitter(world, "node", [SimulatedWorker(world, 0)])
+    forgotten = []
+    submitter.forget_worker = forgotten.append
+    dispatcher = submitter.dispatcher
+    job = PendingJob(submitter, None, 1, b"", RetryPolicy())
+    dispatcher.add(job, 0)
+    dispatcher.dispatch(0)
+    link = job.worker
+
+    dispatcher.roster.set_members({}, {})
+    dispatcher.dispatch(0)
+    assert forgotten == []
+
+    dispatcher.succeeded(link, job.attempt, 1, 1, 0)
+    dispatcher.dispatch(0)
+    assert forgotten == [link]

@@ -93,7 +93,7 @@ async def test_concurrent_calls_overlap_as_soon_as_they_wait(autojump_clock):
     async with open_distant(maybe_sleep) as (caller, _):
         for _ in range(3):
             await run_together(caller, maybe_sleep, [0] * 100)
-        with trio.fail_after(1 + 5 * ROUND_TRIP):
+        with trio.fail_after(1 + 3.1 * ROUND_TRIP):  # Returned, then granted, then run.
             await run_together(caller, maybe_sleep, [1] * 100)
 
 

@@ -1,0 +1,77 @@
+"""Decisions of a worker's scheduler that depend on the order of events within one step."""
+
+from barnacle_trio._jobs.backpressure import Backpressure
+from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
+from barnacle_trio._jobs.protocol import Level
+from barnacle_trio._jobs.queue_items import JobRequest, Lane, Reservation
+from barnacle_trio._jobs.scheduler import Scheduler
+
+
+class Worker:
+    """A scheduler with one slot, and a record of its output."""
+
+    def __init__(self):
+        self.grants, self.refused, self.turns = [], [], []
+        self.send_grant = self.grants.append
+        self.refuse = self.refused.extend
+        self.start_turn = self.turns.append
+        backpressure = Backpressure(wake=lambda: None)
+        self.scheduler = Scheduler(self, slots=1, batch=1, local="w@h", backpressure=backpressure)
+
+    def is_congested(self, _node):
+        return False
+
+    def answer(self, now):
+        """Answer the oldest grant with one job, and return that job."""
+        grant = self.grants.pop(0)
+        request = JobRequest(grant.reservation.lane, None, grant.number, None, 1)
+        self.scheduler.answer(grant.reservation, grant.number, [request], now)
+        return request
+
+
+def worker_with_a_job_ahead():
+    """Return a worker that runs one job and holds the next, that next job, and the time."""
+    worker = Worker()
+    reservation = Reservation(Lane("a@h", Level.TOP), None)
+    worker.scheduler.set_pipelining(reservation, is_wanted=True)
+    worker.scheduler.reserve(reservation, 3)
+
+    worker.scheduler.schedule(0)
+    worker.answer(0.2)
+    worker.scheduler.schedule(0.2)
+    worker.scheduler.finish(worker.turns.pop(), 1, 0.3)  # Its round trip was longer than the job.
+
+    worker.scheduler.schedule(0.3)
+    worker.answer(0.5)
+
+    now = 1
+    worker.scheduler.schedule(now)
+    assert worker.grants[0].is_advance
+    return worker, worker.answer(now), now
+
+
+def test_job_that_was_sent_ahead_goes_back_in_time():
+    worker, request, now = worker_with_a_job_ahead()
+    assert worker.scheduler.schedule(now) == now + AHEAD_TIMEOUT
+    worker.scheduler.schedule(now + AHEAD_TIMEOUT)
+    assert worker.refused == [request]
+
+
+def test_drain_returns_a_job_that_was_sent_ahead():
+    worker, request, _now = worker_with_a_job_ahead()
+    worker.scheduler.drain()
+    assert worker.refused == [request]
+    assert worker.scheduler.queued_requests == 0
+
+
+def test_offer_does_not_overtake_a_reservation():
+    worker = Worker()
+    waiting = Reservation(Lane("a@h", Level.TOP), None)
+    offer = JobRequest(Lane("b@h", Level.TOP), None, 1, None, 1)
+
+    worker.scheduler.reserve(waiting, 1)
+    worker.scheduler.offer([offer], 0)
+    worker.scheduler.schedule(0)
+
+    assert [grant.reservation for grant in worker.grants] == [waiting]
+    assert worker.refused == [offer]
