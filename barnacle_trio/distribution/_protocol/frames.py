@@ -173,6 +173,7 @@ class FrameDecoder:
         self._missing = 0  # bytes of the unfinished body that are still to come
         # The received part of that body. Large reads are kept as they are, small ones merged in
         # `_tail`. So no read takes much more memory than its size, and each byte is copied once.
+        # Only the first part can be a view that keeps a larger read in memory.
         self._parts: list[bytes | bytearray | memoryview] = []
         self._tail = bytearray()
         self._failed = False
