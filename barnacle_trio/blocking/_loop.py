@@ -6,6 +6,7 @@ import atexit
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context, copy_context
@@ -16,6 +17,7 @@ import trio
 from barnacle_trio._errors import NodeCrashed, copy_exception
 from barnacle_trio._jobs.slots import current_job
 from barnacle_trio._node.serving_node import serving_node
+from barnacle_trio._util.soon import current_soon
 from barnacle_trio._util.task_context import held_locks, is_serving_peer
 from ._hosts import check_host, check_not_finalizing
 from ._session import Session
@@ -51,6 +53,8 @@ class LoopThread:
         self.session: Session | None = None  # For use in the loop. None once that is ending.
         self._error: Exception | None = None
         self._is_stopping = False
+        self._functions: deque[Callable[[], object]] = deque()  # From `call_soon`.
+        self._is_woken = False
         self._is_ready = threading.Event()
         self._has_ended = threading.Event()
 
@@ -108,9 +112,19 @@ class LoopThread:
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Call a function in the loop, unless the loop has ended."""
-        if self._token is not None and not self.is_inherited:
-            with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(function)
+        if self._token is None or self.is_inherited:
+            return
+
+        # Waking the loop takes a system call and releases the GIL, so threads share one wakeup.
+        self._functions.append(function)
+        if not self._is_woken:
+            try:
+                self._is_woken = True
+                self._token.run_sync_soon(self._call_functions)
+            except BaseException as error:  # After Ctrl-C, the caller's cancellation wakes it.
+                self._is_woken = False
+                if not isinstance(error, trio.RunFinishedError):
+                    raise
 
     def wait_for_cleanup(self) -> None:
         """Called after an iteration was cancelled. Here, its task can end in the background."""
@@ -147,6 +161,12 @@ class LoopThread:
         deadline = time.monotonic() + STOP_TIMEOUT
         while self._thread.is_alive() and time.monotonic() < deadline:
             self._thread.join(WAKE_INTERVAL)
+
+    def _call_functions(self) -> None:
+        self._is_woken = False
+        with current_soon():
+            for _ in range(len(self._functions)):
+                self._functions.popleft()()
 
     def _run(self) -> None:
         _running_loops.add(self)
