@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import aclosing, asynccontextmanager
+from contextvars import Context, copy_context
 from time import perf_counter
 from typing import Any, TypeVar
 
@@ -20,7 +21,7 @@ from .shared_tasks import SharedTasks
 
 T = TypeVar("T")
 
-TASK_SECONDS = 0.00008  # About what the loop spends on starting and ending a task.
+TASK_SECONDS = 0.00003  # About what the loop spends on starting and ending a task.
 
 
 class AsyncioExecutor(Executor):
@@ -78,7 +79,7 @@ class _AsyncioSubmission(Submission):
     """Submitted calls that run in asyncio tasks. No Trio task waits for them."""
 
     _executor: AsyncioExecutor
-    _task: asyncio.Task[Any] | None = None  # Of the current call.
+    _task: asyncio.Task[None] | None = None  # Of the current call.
 
     def schedule_next(self) -> None:
         if self._index == len(self._calls):
@@ -86,40 +87,51 @@ class _AsyncioSubmission(Submission):
 
         # The loop's task factory is not used, as in `open_asyncio_task`.
         args, context = self._calls[self._index]
-        self._task = asyncio.Task(self._run(args), loop=self._executor.loop, context=context)
-        self._task.add_done_callback(self._on_task_done)
+        run = self._run(args, copy_context())
+        self._task = asyncio.Task(run, loop=self._executor.loop, context=context)
+        self._task.add_done_callback(self._on_cancelled_before_start)
         if self._index in self._cancelled:
             self._task.cancel("the call was cancelled")
 
-    async def _run(self, args: Sequence[Any]) -> Any:
+    async def _run(self, args: Sequence[Any], outer_context: Context) -> None:
+        # The task delivers its own result, because a callback would take another pass of the loop.
+        if self._task is not None:
+            self._task.remove_done_callback(self._on_cancelled_before_start)
         # The loop only gets to this callback if the function waits.
-        wait_detector = self._executor.loop.call_soon(self._record_wait)
+        wait_detector = self._executor.loop.call_soon(self._record_wait, context=outer_context)
         start = perf_counter()
         try:
-            return await _keep_loop_running(self._executor.call, (args,))
-        finally:
-            wait_detector.cancel()
-            if self.is_serial:
-                self._record_time(perf_counter() - start + TASK_SECONDS)
+            result = await _keep_loop_running(self._executor.call, (args,))
+        except asyncio.CancelledError:
+            result = self._result_for(None)
+        except Exception as error:
+            result = self._result_for(error)
+
+        self._task = None
+        wait_detector.cancel()
+        if self.is_serial:
+            self._record_time(perf_counter() - start + TASK_SECONDS)
+        outer_context.run(self._finish, result)
+        del result  # The traceback of a failure may refer to this frame.
+
+    def _on_cancelled_before_start(self, _task: object) -> None:
+        self._task = None
+        self._finish(self._result_for(None))
+
+    def _result_for(self, error: Exception | None) -> Any:
+        """Return the result of a call that has raised ``error``. None means a cancellation."""
+        name = self._executor.name
+        if self._index not in self._cancelled:
+            return Failure.capture(_cancelled_error(name) if error is None else error)
+        if error is not None:
+            log_cleanup_error(name, error)
+        return CANCELLED
 
     def _cancel(self, index: int) -> None:
         # A second cancellation would interrupt the function's cleanup.
         if index == self._index and index not in self._cancelled and self._task is not None:
             self._task.cancel("the call was cancelled")
         self._cancelled.add(index)
-
-    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        self._task = None
-        name = self._executor.name
-        error = _cancelled_error(name) if task.cancelled() else task.exception()
-        if error is None:
-            self._finish(task.result())
-        elif self._index not in self._cancelled:
-            self._finish(Failure.capture(error))
-        else:
-            if not task.cancelled():
-                log_cleanup_error(name, error)
-            self._finish(CANCELLED)
 
 
 async def run_in_asyncio(
