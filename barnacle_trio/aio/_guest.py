@@ -6,7 +6,6 @@ import asyncio
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from contextvars import copy_context
 from threading import get_ident
 from typing import Any, TypeVar
 
@@ -114,17 +113,9 @@ class GuestRun:
             finally:
                 proxied_task.set(None)  # break the reference cycle between the task and its context
 
-        context = copy_context()  # the function sees the caller's context variables
-
-        def spawn() -> None:
-            try:
-                context.run(self._nursery.start_soon, run_function)
-            except RuntimeError:  # the run is ending, and an exception here would crash Trio
-                done.set_exception(_closed_error())
-
         try:
-            self._token.run_sync_soon(spawn)
-        except trio.RunFinishedError:
+            self._nursery.start_soon(run_function)  # It inherits the caller's context variables.
+        except RuntimeError:  # The run is ending.
             done.set_exception(_closed_error())
         return done
 
