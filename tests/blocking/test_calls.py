@@ -7,6 +7,8 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from contextvars import ContextVar
+from dataclasses import dataclass
 from queue import SimpleQueue
 
 import pytest
@@ -256,3 +258,24 @@ def test_stream_stops_for_a_reader_that_pauses():
         next(items)
         wait_until(has_stopped)
         assert produced[0] < 500
+
+
+def test_result_is_converted_in_context_of_caller():
+    request = ContextVar("request", default=None)
+    seen = []
+
+    @dataclass
+    class Receipt:
+        number: int
+
+        def __post_init__(self):
+            seen.append(request.get())
+
+    @remote
+    async def pay() -> Receipt:
+        return Receipt(1)
+
+    with open_client(pay) as client:
+        request.set("mine")
+        client.run(pay)
+    assert (seen[0], seen[-1]) == (None, "mine")
