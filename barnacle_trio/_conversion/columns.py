@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from .base import Convert
 from .budget import MIN_COUNTED_BYTES
@@ -24,6 +24,8 @@ def convert_items(
 ) -> list[Any]:
     """Return a new list of converted items. See `Conversion` for ``unchanged``."""
     if type(items) is list and len(items) >= MIN_COLUMN_LENGTH:
+        if hasattr(convert, "convert_list"):  # The compiled `dump` of a record.
+            return cast("list[Any]", convert.convert_list(items))
         cls = type(items[0])
         if cls in (unchanged, USUAL_INPUTS.get(convert)) and set(map(type, items)) == {cls}:
             column = items.copy() if cls is unchanged else _convert_column(cls, items)

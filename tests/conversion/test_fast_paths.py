@@ -185,6 +185,17 @@ def test_limits_stop_the_conversion(limits):
         within_limits(limits, converter_for(list[Row]).dump, [Row(1, "x" * 99, 0.5)] * 100)
 
 
+@pytest.mark.parametrize("count", [LENGTH, 700])
+def test_list_of_records_spends_exactly_its_elements(count):
+    dump = converter_for(list[Options]).dump
+    values = [{"id": 1, "name": "a"}, {"id": 1}] * count
+    elements = count * (2 + 4 + 2)
+
+    assert len(within_limits(Limits(max_elements=elements), dump, values)) == len(values)
+    with pytest.raises(EncodeError):
+        within_limits(Limits(max_elements=elements - 1), dump, values)
+
+
 DEEP_RECORDS = """
 import sys, threading
 from dataclasses import dataclass
