@@ -115,16 +115,21 @@ class LoopThread:
         if self._token is None or self.is_inherited:
             return
 
-        # Waking the loop takes a system call and releases the GIL, so threads share one wakeup.
+        # Waking the loop takes a system call and releases the GIL, so threads share one wakeup. The
+        # main thread takes no part, because a signal handler could stop it halfway and then wait.
         self._functions.append(function)
-        if not self._is_woken:
-            try:
-                self._is_woken = True
-                self._token.run_sync_soon(self._call_functions)
-            except BaseException as error:  # After Ctrl-C, the caller's cancellation wakes it.
-                self._is_woken = False
-                if not isinstance(error, trio.RunFinishedError):
-                    raise
+        is_main = threading.current_thread() is threading.main_thread()
+        if self._is_woken and not is_main:
+            return
+
+        try:
+            self._is_woken = not is_main
+            self._token.run_sync_soon(self._call_functions)
+        except trio.RunFinishedError:
+            self._functions.clear()
+        except BaseException:  # The interrupted caller cancels its call, which wakes the loop.
+            self._is_woken = False
+            raise
 
     def wait_for_cleanup(self) -> None:
         """Called after an iteration was cancelled. Here, its task can end in the background."""

@@ -298,3 +298,20 @@ buffer = Buffer()
 {earlier}
 """)
     assert any("called while Python is exiting" in line for line in program.finish())
+
+
+def test_call_can_interrupt_a_call_of_the_main_thread(worker, client, monkeypatch):
+    """A signal handler can run just before the loop is woken."""
+    assert client.run(double, 1) == 2
+    run_sync_soon = trio.lowlevel.TrioToken.run_sync_soon
+    results = []
+
+    def interrupt_once(token, *args, **kwargs):
+        if threading.current_thread() is threading.main_thread():
+            monkeypatch.undo()
+            results.append(client.run(double, 2))
+        run_sync_soon(token, *args, **kwargs)
+
+    monkeypatch.setattr(trio.lowlevel.TrioToken, "run_sync_soon", interrupt_once)
+    results.append(client.run(double, 3))
+    assert results == [4, 6]
