@@ -102,7 +102,7 @@ class _AsyncioSubmission(Submission):
         start = perf_counter()
         try:
             result = await _keep_loop_running(self._executor.call, (args,))
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # noqa: ASYNC103 - the task ends with this call
             result = self._result_for(None)
         except Exception as error:
             result = self._result_for(error)
