@@ -65,7 +65,8 @@ def _could_start(world: World, call: Call, machine: Machine) -> bool:
 def find_objects() -> list:
     """Return the live instances of the package's classes."""
     gc.collect()
-    return [item for item in gc.get_objects() if type(item).__module__.startswith("barnacle")]
+    # The ``__module__`` of Cython's own metaclass is not a string.
+    return [item for item in gc.get_objects() if str(type(item).__module__).startswith("barnacle")]
 
 
 def check_leaks(world: World) -> None:
