@@ -1,8 +1,7 @@
-"""Pickles what a worker process and its parent send each other.
+"""Carries a `Failure` from a worker process to the parent, with a copy of its exception.
 
-A `Failure` travels with a copy of its exception. Remote callers get only the plain data. The copy
-is for local callers and for the log. It is made on a best-effort basis, because many exceptions
-cannot be pickled.
+Remote callers get only the plain data. The copy is for local callers and for the log. It is made on
+a best-effort basis, because many exceptions cannot be pickled.
 """
 
 from __future__ import annotations
@@ -16,28 +15,26 @@ from typing import Any
 from .failure import Failure, Frame, extract_frames
 from .rebuilding import builtin_fields, create_exception
 
-LENGTH_BYTES = 8  # Each message follows its length.
 _MAX_COPIED_EXCEPTIONS = 100  # Of the causes and contexts of one exception.
 
 
 def dumps(value: object) -> bytes:
-    """Pickle a value, with cloudpickle if the program has installed it."""
-    return _find_dumps()(value, pickle.HIGHEST_PROTOCOL)
-
-
-def dump_message(value: object) -> bytes:
-    """Pickle a value, and put the length in front."""
-    pickled = dumps(value)
-    return len(pickled).to_bytes(LENGTH_BYTES) + pickled
+    """Pickle a value in the same way as trio-parallel."""
+    return _find_dumps()(value)
 
 
 @cache  # A failing import is slow.
-def _find_dumps() -> Callable[[object, int], bytes]:
+def _find_dumps() -> Callable[[object], bytes]:
     try:
         from cloudpickle import dumps
     except ImportError:
         return pickle.dumps
     return dumps  # type: ignore[no-any-return]
+
+
+def pickle_now(value: object) -> object:
+    """Pickle a value, and return an object that cannot fail to pickle, and unpickles as it."""
+    return _Deferred(partial(pickle.loads, dumps(value)))
 
 
 def picklable_or_repr(value: object) -> object:

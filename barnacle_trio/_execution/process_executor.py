@@ -8,14 +8,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 
 import trio
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._platform.processes import usable_cores
-from barnacle_trio._util.background import require_trio
 from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.user_code import Contained, log_cleanup_error
 from . import worker_main
@@ -25,12 +24,9 @@ from .failure import Failure
 from .item_buffer import ItemBuffer
 from .limit import CapacityLimit
 from .pickling import dumps
-from .process_pool import ProcessPool
+from .process_pool import ProcessPool, WorkerProcess
 from .process_submission import ProcessSubmission, complete
 from .shared_tasks import SharedTasks
-
-if TYPE_CHECKING:
-    from .process_worker import WorkerProcess
 
 STOP_TIMEOUT = 1.0  # Seconds for a generator to reach its next yield, before its process is killed.
 STALL_TIMEOUT = 1.0  # Seconds until a stream with a stalled reader stops counting against cores.
@@ -64,7 +60,6 @@ class InProcess(Generic[P, Result]):
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Result:
         """Call the function in a worker process that ends with this program."""
-        require_trio()
         try:
             pool = _pool_without_node.get()
         except LookupError:
@@ -251,15 +246,18 @@ class _WorkerStream:
     ) -> Failure | None:
         buffer = self._buffer
         reply = await self._worker.call(worker_main.start_stream, function, args, buffer.encode)
-        while type(reply) is not Failure:
+        while True:
             for item in reply.items:
                 buffer.put(item)
             if reply.is_finished:
                 return None if reply.failure is None else reply.failure.unpickle()
 
             await self._wait_for_space()
+
+            # trio-parallel would silently start another process.
+            if not self._worker.is_usable:
+                raise RuntimeError(worker_main.STREAM_LOST)
             reply = await self._worker.call(worker_main.continue_stream, buffer.is_closed)
-        return reply
 
     async def _wait_for_space(self) -> None:
         with trio.move_on_after(STALL_TIMEOUT):

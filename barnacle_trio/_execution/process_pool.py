@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
+import atexit
+import math
+import os
 import signal
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import outcome
 import trio
 
+from barnacle_trio._platform.files import open_memory_file
 from barnacle_trio._platform.processes import usable_cores
 from . import worker_main
+from .django_advice import add_django_advice
+from .journal import SeriesJournal
 from .limit import CapacityLimit
+from .log_forwarding import LogReceiver, open_log_receiver
 
 if TYPE_CHECKING:
-    from .process_worker import WorkerProcess
+    from trio_parallel import WorkerContext
 
 IDLE_TIMEOUT = 60.0  # Seconds after which an idle process exits.
+EXIT_TIMEOUT = 2.0  # Seconds for an idle process to exit, before it is killed.
 # A stream keeps its process while its reader is stalled, so there may be more of them than cores.
 STREAM_PROCESSES_PER_CORE = 4
 
@@ -26,6 +36,50 @@ STREAM_PROCESSES_PER_CORE = 4
 INITIALIZERS: list[Callable[[], object]] = []
 
 _call_limit: trio.lowlevel.RunVar[CapacityLimit] = trio.lowlevel.RunVar("limit of process calls")
+_started_pids: set[int] = set()
+
+
+class WorkerProcess:
+    """One worker process.
+
+    It has its own trio-parallel context, so that all calls of a stream reach the same process.
+    """
+
+    def __init__(self, context: WorkerContext) -> None:
+        self.lifetime = trio.CancelScope()  # The process exits when this is cancelled.
+        self.journal: SeriesJournal | None = None  # Without one, it gets only single calls.
+        self._context = context
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the process is alive and not in a call."""
+        return not self.lifetime.cancel_called and self._context.statistics().idle_workers > 0
+
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Call a function in the process. If this is cancelled, the process is killed.
+
+        Raises:
+          trio_parallel.BrokenWorkerError: the process died.
+        """
+        try:
+            return await self._context.run_sync(
+                function, *args, kill_on_cancel=True, limiter=nullcontext()
+            )
+        except Exception as error:  # For example, the function's module cannot be imported.
+            add_django_advice(error)
+            raise
+
+    async def share_journal(self) -> None:
+        """Create `journal`, if the system lets both processes open a file in memory."""
+        opened = open_memory_file("barnacle-journal")
+        if opened is None:
+            return
+
+        file, own_path = opened
+        with file, suppress(OSError):
+            path = Path(own_path)  # Its directory is a link to that of the process which reads it.
+            await self.call(worker_main.open_journal, str(path.parent.resolve() / path.name))
+            self.journal = SeriesJournal(own_path)
 
 
 class ProcessPool:
@@ -37,14 +91,13 @@ class ProcessPool:
 
     def __init__(self, start_soon: Callable[..., object]) -> None:
         self._start_soon = start_soon
-        self._idle: dict[WorkerProcess, float] = {}  # With the time at which each is to exit.
-        self._is_watching_idle = False
+        self._idle: list[WorkerProcess] = []
         self._waiters: OrderedDict[trio.lowlevel.Task, None] = OrderedDict()
         self._starting = 0  # At least as many processes are starting as there are waiters.
         self._is_open: trio.Event | None = None
         self._is_closed = False
         self._nursery: trio.Nursery
-        self._interrupted: dict[str, None] = {}  # Modules whose import a process did not survive.
+        self._logs: LogReceiver
         self._stream_limit: CapacityLimit | None = None
 
     @property
@@ -70,19 +123,17 @@ class ProcessPool:
     ) -> AsyncIterator[WorkerProcess]:
         """Lend out an idle process, or a new one that has imported ``function``, within ``limit``.
 
-        If the block ends while the process is in a call, the process is killed. But if the caller
-        is cancelled while a process starts, that process is kept for the next caller. Otherwise,
-        callers with a short timeout would never get one. ``name`` is the function's name, for logs.
+        If the caller is cancelled while a process starts, that process is kept for the next caller.
+        Otherwise, callers with a short timeout would never get one. ``name`` is for logs.
         """
         holder = object()
         await limit.acquire(holder, name)
         try:
             worker = await self._acquire(function)
             try:
+                await trio.lowlevel.checkpoint_if_cancelled()
                 yield worker
             finally:
-                if worker.is_busy:
-                    await worker.kill()  # noqa: ASYNC102 - it is shielded
                 self._release(worker)
         finally:
             limit.release(holder)
@@ -97,15 +148,17 @@ class ProcessPool:
             raise trio.ClosedResourceError("this node was closed")
 
         while self._idle:
-            worker, _exit_time = self._idle.popitem()
-            if worker.is_alive:
+            worker = self._idle.pop()
+            if worker.is_usable:
+                worker.lifetime.deadline = math.inf
                 return worker
+            worker.lifetime.cancel("the process has died")
 
         task = trio.lowlevel.current_task()
         self._waiters[task] = None
         if self._starting < len(self._waiters):
             self._starting += 1
-            self._nursery.start_soon(self._add_worker, function)
+            self._nursery.start_soon(self._run_worker, function)
 
         def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
             del self._waiters[task]
@@ -115,70 +168,98 @@ class ProcessPool:
         return started
 
     def _release(self, worker: WorkerProcess) -> None:
-        if self._is_closed or worker.lifetime.cancel_called:
-            worker.lifetime.cancel("the process cannot be reused")
+        if not worker.is_usable:
+            worker.lifetime.cancel("the process has died")
         elif self._waiters:
             self._wake_waiter(outcome.Value(worker))
         else:
-            self._idle[worker] = trio.current_time() + IDLE_TIMEOUT
-            if not self._is_watching_idle:
-                self._is_watching_idle = True
-                self._nursery.start_soon(self._watch_idle)
-
-    async def _watch_idle(self) -> None:
-        while self._idle:
-            worker, exit_time = next(iter(self._idle.items()))
-            await trio.sleep_until(exit_time)
-            if self._idle.get(worker) == exit_time:
-                del self._idle[worker]
-                worker.lifetime.cancel("the process is idle")
-        self._is_watching_idle = False
+            worker.lifetime.deadline = trio.current_time() + IDLE_TIMEOUT
+            self._idle.append(worker)
 
     def _wake_waiter(self, result: outcome.Outcome[WorkerProcess]) -> None:
         task, _ = self._waiters.popitem(last=False)
         trio.lowlevel.reschedule(task, result)
 
     async def _run(self, is_open: trio.Event) -> None:
-        async with trio.open_nursery() as self._nursery:
-            is_open.set()
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._is_closed = True
-                while self._idle:
-                    self._idle.popitem()[0].lifetime.cancel("the pool was closed")
-                while self._waiters:
-                    error = trio.ClosedResourceError("this node was closed")
-                    self._wake_waiter(outcome.Error(error))
-
-    async def _add_worker(self, function: Callable[..., Any]) -> None:
-        """Start a process, and give it or its error to a waiting caller."""
         try:
-            self._release(await self._start_worker(function))
-        except Exception as error:
-            if self._waiters:
-                self._wake_waiter(outcome.Error(error))
+            async with open_log_receiver() as self._logs, trio.open_nursery() as self._nursery:
+                is_open.set()
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    self._is_closed = True
         finally:
-            self._starting -= 1
+            self._is_closed = True
+            is_open.set()
+            while self._waiters:
+                self._wake_waiter(outcome.Error(trio.ClosedResourceError("this node was closed")))
 
-    async def _start_worker(self, function: Callable[..., Any]) -> WorkerProcess:
-        from .process_worker import BrokenWorkerProcessError, WorkerProcess
-
-        while True:
-            worker = WorkerProcess(INITIALIZERS)
-            await worker.start()
-            self._nursery.start_soon(worker.supervise, self._interrupted)
+    async def _run_worker(self, function: Callable[..., Any]) -> None:
+        """Start a process, hand it to a waiting caller, and close it when its lifetime ends."""
+        async with self._open_worker() as worker:
             try:
-                await worker.share_journal()
-                # If the function cannot be imported, its call gets the same failure.
-                await worker.call(worker_main.preload, function, self._interrupted)
-                return worker
-            except BrokenWorkerProcessError as error:
-                # A process ignores SIGTERM only once it has started.
+                await self._start(worker, function)
+            except Exception as error:
+                # A process that only failed to import the function gives that error to the call.
+                if not worker.is_usable:
+                    if self._waiters:
+                        self._wake_waiter(outcome.Error(error))
+                    return
+            finally:
+                self._starting -= 1
+
+            self._release(worker)
+            with worker.lifetime:
+                await trio.sleep_forever()
+
+            if worker in self._idle:
+                self._idle.remove(worker)
+
+    @asynccontextmanager
+    async def _open_worker(self) -> AsyncIterator[WorkerProcess]:
+        from trio_parallel import BrokenWorkerError, open_worker_context
+
+        initialize = partial(
+            worker_main.initialize, self._logs.address, worker_main.get_log_levels(), INITIALIZERS
+        )
+        manager = open_worker_context(math.inf, initialize, grace_period=EXIT_TIMEOUT)
+        with trio.CancelScope(shield=True):
+            worker = WorkerProcess(await manager.__aenter__())
+        try:
+            yield worker
+        finally:
+            worker.lifetime.cancel("the pool was closed")
+            # It is not an error here if the process had to be killed.
+            with trio.CancelScope(shield=True), suppress(BrokenWorkerError):
+                await manager.__aexit__(None, None, None)
+
+    async def _start(self, worker: WorkerProcess, function: Callable[..., Any]) -> None:
+        from trio_parallel import BrokenWorkerError
+
+        if not _started_pids:
+            atexit.register(_kill_remaining_processes)
+
+        while True:  # noqa: ASYNC913 - the call is a cancel point
+            try:
+                # The pid is recorded first. At exit, the program would wait forever for an unknown
+                # process that ignores SIGTERM.
+                pid = await worker.call(os.getpid)
+                _started_pids.add(pid)
+                # The pid differs if trio-parallel has replaced a process that died in between.
+                if await worker.call(worker_main.ignore_sigterm) == pid:
+                    break
+            except BrokenWorkerError as error:
                 if error.args[-1].exitcode != -signal.SIGTERM:
                     raise
-            except Exception:  # The function cannot be pickled, so its call fails in the same way.
-                return worker
-            except BaseException:
-                await worker.kill()  # noqa: ASYNC102 - it is shielded
-                raise
+
+        await worker.share_journal()
+        await worker.call(worker_main.preload, function, self._logs.interrupted)
+
+
+def _kill_remaining_processes() -> None:
+    """Kill the workers of an abandoned event loop. They ignore the SIGTERM of `multiprocessing`."""
+    import multiprocessing
+
+    for process in multiprocessing.active_children():
+        if process.pid in _started_pids:
+            process.kill()

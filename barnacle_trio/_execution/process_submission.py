@@ -5,20 +5,18 @@ from __future__ import annotations
 import pickle  # noqa: TID251 - only for this program and its own processes
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import trio
 
 from . import worker_main
 from .containment import call_contained
 from .executor import CallSpec, Encoder, Executor, Submission
-from .failure import Failure
+from .failure import Failure, sole_exception
 from .journal import SeriesJournal
-from .pickling import PickledFailure, dump_message
-from .process_pool import ProcessPool
-
-if TYPE_CHECKING:
-    from .process_worker import WorkerProcess
+from .pickling import PickledFailure, pickle_now
+from .process_pool import ProcessPool, WorkerProcess
 
 # Seconds after which a series is stopped, so that its results do not wait for a slow call.
 MAX_SERIES_SECONDS = 0.02
@@ -31,15 +29,13 @@ class _Series:
         journal.clear()
         self._journal = journal
         self._last = first
-        self.until_stopped = trio.CancelScope(deadline=trio.current_time() + MAX_SERIES_SECONDS)
-        self._is_stopped = False
+        self.is_stopped = trio.Event()
         self.results: deque[bytes] = deque()  # Of the calls before the last, until delivered.
 
     def stop(self) -> int:
         """Keep further calls from starting. Return the index of the only one that may still run."""
-        if not self._is_stopped:
-            self._is_stopped = True
-            self.until_stopped.cancel()
+        if not self.is_stopped.is_set():
+            self.is_stopped.set()
             self.results.extend(self._journal.stop())
             self._last += len(self.results)
         return self._last
@@ -78,42 +74,45 @@ class ProcessSubmission(Submission):
         """Run one or more calls. Return the result of the last, and deliver the others."""
         pool = self._pool
         async with pool.borrow(self._executor.name, self._function, pool.call_limit) as worker:
-            reply = await self._run_series(worker)
-        if type(reply) is Failure:
-            return reply
-
-        result, count, seconds = reply
+            result, count, seconds = await self._run_series(worker)
         self._record_time(seconds, count)
         return complete(result, self._executor.encode)
 
     async def _run_series(self, worker: WorkerProcess) -> Any:
-        """Run the current call, and the next ones if possible. Return the process's reply."""
-        if worker.journal is None or (request := self._pickle_series()) is None:
+        """Run the current call, and if possible the next ones. Return a `SeriesReply`."""
+        call = partial(worker.call, worker_main.call_series, self._function)
+        if worker.journal is None or (calls := self._pickle_series()) is None:
             args, _context = self._calls[self._index]
-            return await worker.call(worker_main.call_series, self._function, [args])
+            return await call([args])
 
         series = self._series = _Series(worker.journal, self._index)
         try:
-            await worker.send(request)
-            with series.until_stopped:
-                await worker.wait_for_reply()
-            self._stop_and_deliver(series)
-            return await worker.receive()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._deliver_once_stopped, series)
+                reply = await call(calls)
+                series.stop()
+        except BaseExceptionGroup as group:
+            error = sole_exception(group)
+            raise error from error.__cause__
         finally:
             self._stop_and_deliver(series)
             self._series = None
+        return reply
 
-    def _pickle_series(self) -> bytes | None:
-        """Return a request for the calls before the next cancelled one, if they form a series."""
+    def _pickle_series(self) -> object | None:
+        """Return the arguments up to the next cancelled call, or None if they form no series."""
         end = min((i for i in self._cancelled if i >= self._index), default=len(self._calls))
         if end - self._index < 2:
             return None
-
-        calls = [args for args, _context in self._calls[self._index : end]]
         try:
-            return dump_message((worker_main.call_series, (self._function, calls)))
+            return pickle_now([args for args, _context in self._calls[self._index : end]])
         except Exception:  # This must fail only the call whose argument causes it.
             return None
+
+    async def _deliver_once_stopped(self, series: _Series) -> None:
+        with trio.move_on_after(MAX_SERIES_SECONDS):
+            await series.is_stopped.wait()
+        self._stop_and_deliver(series)
 
     def _stop_and_deliver(self, series: _Series) -> None:
         series.stop()

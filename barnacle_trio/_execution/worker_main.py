@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-import pickle  # noqa: TID251 - only for this program and its own processes
 import signal
 import socket
 import sys
@@ -24,13 +23,12 @@ from time import perf_counter
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from barnacle_trio._platform.processes import after_fork_in_child
-from barnacle_trio._util.sockets import close_on_fork
+from barnacle_trio._platform.processes import after_fork_in_child, keep_pipes_from_children
 from barnacle_trio._util.task_context import detach_decimal_context
 from .django_advice import add_django_advice
 from .item_buffer import ITEM_OVERHEAD_BYTES, MAX_BUFFER_BYTES, check_yields_items
 from .journal import SeriesJournal
-from .pickling import LENGTH_BYTES, PickledFailure, dump_message, dumps, picklable_or_repr
+from .pickling import PickledFailure, dumps, picklable_or_repr
 
 # The logger name of special log records, which tell the parent process which module a worker is
 # importing. An empty message means that the import has ended.
@@ -38,55 +36,49 @@ IMPORT_RECORD = "barnacle_trio imports"
 # Seconds for which a request for stream items waits if there are none. It is short, because the
 # parent process can stop a stream only between requests.
 ITEM_POLL_TIMEOUT = 0.25
+STREAM_LOST = "the worker process of this stream has died"
 
 LogLevels: TypeAlias = dict[str, int]  # By logger name.
+# The last result of a series, the number of calls that have run, and the seconds that they took.
+# A class would take longer to pickle than many calls take to run.
+SeriesReply: TypeAlias = tuple[Any, int, float]
 
 
-def main(
-    parent: socket.socket,
-    log_socket: socket.socket,
+class LogAddress(NamedTuple):
+    """Where the parent process receives log records."""
+
+    host: str  # The path of a Unix socket, if there is no port.
+    port: int | None = None
+    password: bytes = b""  # Each connection must start with this.
+
+
+def initialize(
+    log_address: LogAddress | None,
     log_levels: LogLevels,
-    initializers: Iterable[Callable[[], object]],
+    initializers: Iterable[Callable[[], object]] = (),
 ) -> None:
-    """Reply to requests until the parent closes its socket. Log records go to ``log_socket``."""
+    """Prepare a process for its first call. Its log records go to ``log_address``."""
     import multiprocessing
 
     multiprocessing.current_process().daemon = False  # A daemon may not start processes.
-    _ignore_stop_signals()
-    for sock in (close_on_fork(parent), log_socket):
-        sock.set_inheritable(False)
-        sock.setblocking(True)
+
+    keep_pipes_from_children()
     threading.Thread(target=_exit_with_program, daemon=True).start()
     for initializer in initializers:
         initializer()
-    _forward_logs(log_socket, log_levels)
-
-    with suppress(OSError), parent, parent.makefile("rb") as requests:
-        while header := requests.read(LENGTH_BYTES):
-            parent.sendall(_handle_request(requests.read(int.from_bytes(header))))
+    if log_address is not None:
+        _forward_logs(log_address, log_levels)
 
 
-def _handle_request(request: bytes) -> bytes:
-    try:
-        function, args = pickle.loads(request)  # noqa: S301 - from the parent
-        return dump_message(function(*args))
-    except BaseException as error:  # noqa: ASYNC103 - it fails only this request
-        return dump_message(_capture(error))  # noqa: ASYNC104 - see above
+def ignore_sigterm() -> int:
+    """Ignore SIGTERM from now on, and return the pid of this process.
 
-
-def _capture(error: BaseException) -> PickledFailure:
-    add_django_advice(error)
-    return PickledFailure.capture(error)
-
-
-def _ignore_stop_signals() -> None:
-    """Leave it to the parent process to end this worker.
-
-    A terminal sends SIGINT to all processes of a program, and a service manager sends SIGTERM.
+    A service manager sends that signal to all processes of a service. The parent process ends this
+    worker once its call has finished.
     """
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: None)
     after_fork_in_child(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    return os.getpid()
 
 
 def _exit_with_program() -> None:
@@ -114,7 +106,7 @@ def _all_loggers() -> dict[str, logging.Logger]:
     return loggers
 
 
-def _forward_logs(sock: socket.socket, levels: LogLevels) -> None:
+def _forward_logs(address: LogAddress, levels: LogLevels) -> None:
     """Send all log records to the parent process.
 
     Existing handlers, which importing the main module may have installed, are removed.
@@ -125,7 +117,8 @@ def _forward_logs(sock: socket.socket, levels: LogLevels) -> None:
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
 
-    handler = _ForwardingHandler(sock)
+    handler = _ForwardingHandler(address)
+    handler.createSocket()
     logging.root.addHandler(handler)
 
     with suppress(ValueError):  # Some frozen programs have no `PathFinder`.
@@ -133,13 +126,15 @@ def _forward_logs(sock: socket.socket, levels: LogLevels) -> None:
 
 
 class _ForwardingHandler(SocketHandler):
-    def __init__(self, sock: socket.socket) -> None:
-        super().__init__(host="", port=None)
-        self._socket = sock  # `logging.config` closes all handlers, and with them their `sock`.
+    def __init__(self, address: LogAddress) -> None:
+        super().__init__(address.host, address.port)
+        self._password = address.password
 
-    def send(self, data: Any) -> None:
-        with suppress(OSError):  # The parent has stopped reading.
-            self._socket.sendall(data)
+    def makeSocket(self, timeout: float = 1) -> socket.socket:
+        sock = super().makeSocket(timeout)
+        if self._password:
+            sock.sendall(self._password)
+        return sock
 
     def makePickle(self, record: logging.LogRecord) -> bytes:
         try:
@@ -204,7 +199,8 @@ def call(function: Callable[..., Any], args: Sequence[Any]) -> Any:
     try:
         return context.run(function, *args)
     except BaseException as error:  # noqa: ASYNC103 - it fails only this call
-        return _capture(error)  # noqa: ASYNC104 - see above
+        add_django_advice(error)
+        return PickledFailure.capture(error)  # noqa: ASYNC104 - see above
 
 
 _journal: list[SeriesJournal] = []  # Holds at most one element.
@@ -215,13 +211,8 @@ def open_journal(path: str) -> None:
     _journal[:] = [SeriesJournal(path)]
 
 
-def call_series(
-    function: Callable[..., Any], calls: Sequence[Sequence[Any]]
-) -> tuple[Any, int, float]:
-    """Make calls until the series is stopped. The results before the last go to the journal.
-
-    Return the last result, the number of calls that have run, and the seconds that they took.
-    """
+def call_series(function: Callable[..., Any], calls: Sequence[Sequence[Any]]) -> SeriesReply:
+    """Make calls until the series is stopped. The results before the last go to the journal."""
     for journal in _journal:
         journal.begin()
 
@@ -236,7 +227,8 @@ def call_series(
 def _record(result: Any) -> bool:
     """Add a result to the journal, and return whether the next call may start."""
     try:
-        return _journal[0].append(dumps(result))
+        # There is no journal if this process has replaced one that died.
+        return bool(_journal) and _journal[0].append(dumps(result))
     except Exception:  # The result is returned in the usual way, or fails its call there.
         return False
 
@@ -339,6 +331,9 @@ def start_stream(
 
 def continue_stream(should_stop: bool) -> StreamReply:
     """Return the next items of this worker's generator, or stop it if ``should_stop`` is set."""
+    if not _current_stream:  # This process has replaced one that died.
+        raise RuntimeError(STREAM_LOST)
+
     reply = _current_stream[0].take(should_stop)
     if reply.is_finished:
         _current_stream.clear()

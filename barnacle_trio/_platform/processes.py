@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 import os
 import signal
-import socket
+import stat
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,7 +36,6 @@ else:
     OWN_SESSION = {"start_new_session": True}
 
 _MACOS_OPEN_MAX = 10240  # macOS may refuse a higher limit, whatever the hard limit says.
-_PAIR_BUFFER_BYTES = 256 * 1024  # The default of macOS is 8 KiB.
 _PROC = Path("/proc")
 _FREEZE_IN_SHELL = 'kill -STOP "$0"; read -r _; kill -CONT "$0"'
 _FREEZE_ON_WINDOWS = """
@@ -108,18 +106,6 @@ async def kill(process: trio.Process) -> None:
     process.kill()
 
 
-def private_socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return two sockets that are connected to each other, and never to another program."""
-    first, second = socket.socketpair()
-    # Windows connects them over loopback, and Python checks who has connected only since 3.11.10.
-    if first.family == socket.AF_INET and first.getpeername() != second.getsockname():
-        with first, second:
-            raise ConnectionError("another program has connected to a worker process's socket")
-    for sock, option in product((first, second), (socket.SO_SNDBUF, socket.SO_RCVBUF)):
-        sock.setsockopt(socket.SOL_SOCKET, option, _PAIR_BUFFER_BYTES)
-    return first, second
-
-
 def end_process_group(process: trio.Process, *, force: bool) -> None:
     """Terminate or kill a process group by its leader. On Windows, kill only that process."""
     with suppress(ProcessLookupError, PermissionError):
@@ -149,3 +135,39 @@ def command_lines(prefix: str) -> Iterator[list[str]]:
             # Unlike the link to the namespace, this file is readable for processes of other users.
             if (process / "net/dev").samefile(_PROC / "self/net/dev"):
                 yield os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+
+
+def keep_pipes_from_children() -> None:
+    """Keep child processes of a `multiprocessing` worker from inheriting the worker's pipes.
+
+    The parent process detects this worker's death by the closing of those pipes.
+    """
+    if not hasattr(os, "fork"):
+        return  # On Windows, children do not inherit them.
+
+    from multiprocessing import resource_tracker
+
+    tracker = resource_tracker.getfd()  # Children that use `multiprocessing` need this one.
+    pipes = []
+    for fd in _possible_descriptors():
+        with suppress(OSError):  # The descriptor is not open.
+            is_inherited_pipe = os.get_inheritable(fd) and stat.S_ISFIFO(os.fstat(fd).st_mode)
+            if is_inherited_pipe and fd > 2 and fd != tracker:
+                os.set_inheritable(fd, False)
+                pipes.append(fd)
+
+    def replace_pipes() -> None:
+        # Closing them is not safe, because objects in the child still refer to their numbers.
+        null = os.open(os.devnull, os.O_RDWR)
+        while pipes:
+            os.dup2(null, pipes.pop(), inheritable=False)
+        os.close(null)
+
+    after_fork_in_child(replace_pipes)
+
+
+def _possible_descriptors() -> Sequence[int]:
+    try:
+        return [int(name) for name in os.listdir("/dev/fd")]  # noqa: PTH208 - numbers, not paths
+    except OSError:
+        return range(min(open_file_limit() or _MACOS_OPEN_MAX, _MACOS_OPEN_MAX))

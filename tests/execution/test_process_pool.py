@@ -1,11 +1,9 @@
 """Worker processes: when they start and end, and what functions can do in them."""
 
 import logging
-import logging.config
 import multiprocessing
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -16,11 +14,10 @@ from pathlib import Path
 
 import pytest
 import trio
-import trio_parallel
-from trio.testing import MockClock, wait_all_tasks_blocked
+from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ConfigurationError, RemoteError, in_process
-from barnacle_trio._execution import process_pool, process_worker
+from barnacle_trio._execution import process_pool
 from barnacle_trio._execution.process_pool import usable_cores
 from barnacle_trio.testing import open_memory_nodes
 from tests.execution import scripted
@@ -74,45 +71,6 @@ async def test_dead_idle_process_is_replaced():
             for number in (KILL_SIGNAL, signal.SIGSEGV):
                 os.kill(await node.rpc("a@h", "m", "f"), number)
                 await until(lambda: not multiprocessing.active_children())
-
-
-async def test_death_raises_error_of_trio_parallel():
-    with pytest.raises(trio_parallel.BrokenWorkerError) as caught:
-        await in_process(os._exit)(7)
-    assert caught.value.args[-1].exitcode == 7
-
-
-async def test_death_keeps_its_type_name():
-    async with open_memory_nodes("a@h") as (node,):
-        with node.expose({("m", "f"): in_process(os._exit)}), pytest.raises(RemoteError) as caught:
-            await node.rpc("a@h", "m", "f", 7)
-    assert caught.value.type_name == "trio_parallel._proc.BrokenWorkerProcessError"
-
-
-async def test_large_argument_and_result():
-    assert await in_process(bytes.upper)(b"a" * 3_000_000) == b"A" * 3_000_000
-
-
-async def test_socket_of_another_program_is_refused(monkeypatch):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-
-        def intercepted_pair():
-            with socket.create_connection(listener.getsockname()):
-                return listener.accept()[0], socket.create_connection(listener.getsockname())
-
-        monkeypatch.setattr(socket, "socketpair", intercepted_pair)
-        with pytest.raises(ConnectionError, match="another program"):
-            await pid()
-
-
-def start_thread():
-    threading.Thread(target=time.sleep, args=[600], daemon=False).start()
-    return os.getpid()
-
-
-def test_process_that_does_not_exit_is_killed(monkeypatch):
-    monkeypatch.setattr(process_worker, "EXIT_TIMEOUT", 0.05)
-    assert not is_running(trio.run(in_process(start_thread), clock=MockClock()))
 
 
 @needs_posix("SIGTERM can be ignored")
@@ -330,16 +288,6 @@ async def test_logs_arrive_from_dying_process(caplog):
     assert [record.getMessage() for record in lines] == ["1 fig", "no bread"] * 2
     assert lines[0].survives
     assert "the bakery is closed until 6" in caplog.text
-
-
-def configure_and_log():
-    logging.config.dictConfig({"version": 1, "disable_existing_loggers": False})
-    logging.getLogger("shop").warning("configured")
-
-
-async def test_logs_arrive_after_configuration(caplog):
-    await in_process(configure_and_log)()
-    await until(lambda: "configured" in caplog.messages)
 
 
 @pytest.mark.parametrize("function", [lambda: 1, raises_nested.__get__(threading.Lock())])

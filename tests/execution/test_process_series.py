@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from barnacle_trio import in_process
-from barnacle_trio._execution import journal, process_submission, process_worker
+from barnacle_trio._execution import journal, process_pool, process_submission
 from barnacle_trio._execution.executor import CANCELLED
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
@@ -81,9 +81,9 @@ async def script(nursery, tmp_path, monkeypatch):
 async def test_calls_share_one_message(script, monkeypatch):
     await script.executor.run(script.directory, "start")
     messages = []
-    send = process_worker.WorkerProcess.send
+    call = process_pool.WorkerProcess.call
     monkeypatch.setattr(
-        process_worker.WorkerProcess, "send", lambda *args: messages.append(args) or send(*args)
+        process_pool.WorkerProcess, "call", lambda *args: messages.append(args) or call(*args)
     )
 
     script.submit(*"abcde")
@@ -94,7 +94,7 @@ async def test_calls_share_one_message(script, monkeypatch):
 @pytest.mark.parametrize("has_journal", [True, False])
 async def test_each_call_fails_alone(script, monkeypatch, has_journal):
     if not has_journal:
-        monkeypatch.setattr(process_worker, "open_memory_file", lambda _label: None)
+        monkeypatch.setattr(process_pool, "open_memory_file", lambda _label: None)
     before = ["a", "raise", "b", "unpicklable", "c", "large"]
     after = ["d", "die", "e", "f"]
     script.submit(*before, threading.Lock(), *after)
