@@ -59,3 +59,15 @@ class Job(Generic[Result]):
         if self._error is not None:
             raise self._error
         return self._result
+
+
+def take_result(job: Job[Result]) -> Result:
+    """Like `Job.result`, for a job that is not needed afterwards.
+
+    The job forgets its error. Otherwise, the two would form a cycle through the traceback, which
+    keeps the caller's arguments in memory.
+    """
+    try:
+        return job.result
+    finally:
+        job._error = None

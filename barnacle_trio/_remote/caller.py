@@ -11,7 +11,7 @@ import trio
 
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._errors import ConfigurationError, ConnectError, RemoteError
-from barnacle_trio._jobs.job import Job
+from barnacle_trio._jobs.job import Job, take_result
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.slots import submission_level
 from barnacle_trio._jobs.submitter import Submitter
@@ -174,9 +174,9 @@ def call_definition(function: object, method: str) -> Definition:
 
 
 def load_result(definition: Definition, job: Job, directory: Directory) -> Any:
-    """Return the result of a finished call, or raise its exception."""
+    """Return the result of a finished call, or raise its exception. This uses up ``job``."""
     try:
-        term = job.result
+        term = take_result(job)
     except RemoteError as error:
         raised = definition.exceptions.rebuild(error.with_traceback(None))
     else:

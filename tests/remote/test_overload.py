@@ -1,10 +1,13 @@
 """More calls than the workers can run: who gets the slots, load shedding, and backpressure."""
 
+import gc
 import math
 import random
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 import trio
@@ -121,6 +124,29 @@ async def test_start_timeout_sheds_a_waiting_call(autojump_clock, work, started)
 
     assert started == ["taken"]
     assert issubclass(Overloaded, TimeoutError)
+
+
+@dataclass
+class Upload:
+    data: bytes
+
+
+@pytest.mark.parametrize("option", ["timeout", "start_timeout"])
+async def test_overdue_call_frees_its_argument_at_once(autojump_clock, work, option):
+    @remote
+    async def store(upload: Upload) -> None: ...
+
+    upload = Upload(b"data")
+    reference = weakref.ref(upload)
+    async with open_cluster(work) as (caller, _):
+        gc.disable()
+        try:
+            with pytest.raises(JobTimeoutError):
+                await caller.run(store.options(**{option: 0.5}), upload)
+            del upload
+            assert reference() is None
+        finally:
+            gc.enable()
 
 
 async def test_start_timeout_explains_a_missing_worker(autojump_clock, work):
