@@ -126,7 +126,7 @@ class LoopThread:
             self._is_woken = not is_main
             self._token.run_sync_soon(self._call_functions)
         except trio.RunFinishedError:
-            self._functions.clear()
+            pass  # The loop may still be calling its last functions, so the queue must stay intact.
         except BaseException:  # The interrupted caller cancels its call, which wakes the loop.
             self._is_woken = False
             raise

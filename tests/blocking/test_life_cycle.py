@@ -79,6 +79,30 @@ def test_close_during_first_calls(worker):
                 assert isinstance(call.exception(), trio.ClosedResourceError)
 
 
+def test_late_caller_does_not_disturb_the_last_step_with_fake_end(client, monkeypatch):
+    def refuse(*_args):
+        raise trio.RunFinishedError
+
+    def call_late():
+        # Trio refuses new functions before it calls the last ones.
+        with monkeypatch.context() as patch:
+            patch.setattr(trio.lowlevel.TrioToken, "run_sync_soon", refuse)
+            loop.call_soon(lambda: None)
+
+    def queue_last_step():
+        loop.call_soon(call_late)
+        loop.call_soon(is_done.set)
+
+    is_done = threading.Event()
+    loop = client._loops.get()
+    loop.wait_until_ready()
+    loop.call_soon(queue_last_step)
+    wait_until(lambda: is_done.is_set() or loop.has_ended)
+
+    client.close()
+    assert isinstance(loop.end_error(), trio.ClosedResourceError)
+
+
 def test_dropped_client_disconnects(worker, client):
     dropped = blocking.Client(local_epmd(), cookie=COOKIE)
     dropped.run(double, 1)
