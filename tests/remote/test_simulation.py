@@ -8,7 +8,7 @@ from tests.support.scale import scaled
 
 # Every seed that has ever failed. A change to the planner gives these seeds other plans, so each
 # fault of the product also has a direct test.
-FAILED_SEEDS = (7, 19, 10151, 10285, 10586, 10813, 10987)
+FAILED_SEEDS = (7, 19, 10151, 10285, 10586, 10813, 10987, 60066)
 
 
 def violations(reports):

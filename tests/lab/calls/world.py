@@ -8,6 +8,8 @@ import traceback
 import trio
 from trio.testing import MockClock
 
+from barnacle_trio._node.node import runtime_of
+from barnacle_trio.distribution._protocol.probes import Timeouts
 from tests.lab.calls import audits
 from tests.lab.calls.goals import check_goal
 from tests.lab.calls.ledger import Ledger
@@ -67,6 +69,12 @@ class World:
         downtime = max((step.seconds for step in self.plan.steps), default=0)
         may_have_dead_peers = self.ledger.faults_since(self.ledger.now) - {"drain"}
         await trio.sleep(downtime + (18 if may_have_dead_peers else 5))
+
+        # A peer that vanishes before its first reply to a probe is dropped after `net_ticktime`.
+        # On a real network, TCP's missing acknowledgements reveal it sooner.
+        runtimes = [runtime_of(machine.node) for machine in self.machines.values()]
+        if not all(peer.detector.answers_probes for node in runtimes for peer in node.peers):
+            await trio.sleep(Timeouts().net_ticktime)
 
     async def keep_running(self, name: str) -> None:
         is_new = name in self.plan.upgraded
