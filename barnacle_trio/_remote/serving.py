@@ -118,11 +118,10 @@ class FunctionServer:
         slots = served.max_concurrent
         name = definition.wire_name
         executor = host.executors.create(served.handler, thread=thread)
+        on_this_node = CallOptions(node=host.name)
 
         async def submit(request: Any) -> Job:
-            return await CallJob(
-                self._caller, definition, CallOptions(node=host.name), request
-            ).wait()
+            return await CallJob(self._caller, definition, on_this_node, request).wait()
 
         async with open_background("serve") as nursery:
             server = QueuedStreamServer(name, executor, nursery, host, slots=slots, submit=submit)

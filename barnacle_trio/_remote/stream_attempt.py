@@ -118,11 +118,10 @@ class StreamAttempt:
         current_job.set(None)
         limits = self._host.processes.signals.limits
         request = {**self._request, READER: (self._inbox.pid, self._ref, *flow_options(limits))}
+        call = CallJob(self._caller, self._definition, self._options, request, self._shape)
         try:
             with self._job_scope:
-                job = await CallJob(
-                    self._caller, self._definition, self._options, request, self._shape
-                ).wait()
+                job = await call.wait()
                 if self.reader is None:  # Otherwise, the server reports how the stream ends.
                     await self._handle_unstarted(job)
         except Exception as error:
