@@ -17,7 +17,8 @@ class Soon:
     """The functions that are waiting to be called in one Trio run.
 
     A connection handles the data of each read in a ``with`` block of this object. The functions
-    that are added meanwhile are called at the end of the block.
+    that are added meanwhile are called at the end of the block, and so are those that they add. Any
+    further ones wait for the next occasion.
     """
 
     def __init__(self) -> None:
@@ -42,7 +43,7 @@ class Soon:
 
     @trio.lowlevel.enable_ki_protection
     def flush(self) -> None:
-        """Call the waiting functions. Those that they add wait for the next occasion."""
+        """Call the waiting functions, but not those that they add."""
         functions, self._functions = self._functions, []
         for function in functions:
             function()
