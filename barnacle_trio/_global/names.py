@@ -303,6 +303,7 @@ class GuestNames(GlobalNames):
         for callback in tuple(self.change_callbacks):
             callback()
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C must not end the node before its goodbye.
     async def _sync_with_peer(self, connection: Connection) -> None:
         """Find out whether a new peer is a member, and if so, register our names on it again."""
         node = connection.peer.name

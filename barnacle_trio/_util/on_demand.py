@@ -43,6 +43,7 @@ class TaskOnDemand:
             with trio.CancelScope(shield=True):
                 await self._ended.wait()
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C belongs to the main task.
     async def _run(self, scope: trio.CancelScope) -> None:
         try:
             with scope:

@@ -134,6 +134,7 @@ async def test_tutorial_cluster(tutorial):
             await ann.wait(lambda: len(ann.lines) == 3)
             assert "\n".join(["```text", *ann.lines, "```"]) in PAGES[TUTORIAL]
             await bob.line("up: ann@127.0.0.1")
+            await trio.sleep(1)  # As a person would, let the nodes finish their introductions.
             await bob.end(signal.SIGINT)
         await ann.line("down: bob@127.0.0.1 left")
 
