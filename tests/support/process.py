@@ -7,6 +7,7 @@ import codecs
 import io
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -31,6 +32,9 @@ KILL_SIGNAL = signal.SIGTERM if WINDOWS else signal.SIGKILL
 
 INTERRUPTED = 0xC000013A if WINDOWS else -signal.SIGINT
 """The exit code of a Python program that does not catch `KeyboardInterrupt`."""
+
+# With ``-X dev``, asyncio logs each step that takes 0.1 s. On a busy machine, any step can.
+_SLOW_CALLBACK = re.compile(r"^.*Executing <.*> took [\d.]+ seconds\n", re.MULTILINE)
 
 _PRESS_CTRL_C = """
 import ctypes, signal, sys
@@ -132,6 +136,8 @@ class Program:
                 text = decoder.decode(data)
                 if errors:
                     self.err += text
+                    if " seconds\n" in text:
+                        self.err = _SLOW_CALLBACK.sub("", self.err)
                 else:
                     lines = (self._partial_line + text).split("\n")
                     self._partial_line = lines.pop()
