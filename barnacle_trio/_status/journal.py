@@ -64,11 +64,14 @@ class Journal:
 
         If the frequent changes are a problem, ``symptom`` names it, and the summary is a warning.
         """
-        count = self._changes.record(subject, trio.current_time())
-        if count is None:
+        passed = self._changes.record(subject, trio.current_time())
+        if passed is None:
             level = logging.DEBUG
-        elif count:
-            summary = f"{max(count, MAX_LOGGED_CHANGES)} changes within {CHANGE_WINDOW / 60:g} min"
+        elif not passed.is_limited:
+            text += passed.note
+        else:
+            count = max(passed.left_out + 1, MAX_LOGGED_CHANGES)
+            summary = f"{count} changes within {CHANGE_WINDOW / 60:g} min"
             text = f"{symptom or text}: {summary}; further changes are summarised"
             level = level if symptom is None else logging.WARNING
         self.record(event, level, text, extra=ALSO_AN_EVENT, **details)

@@ -26,6 +26,7 @@ async def open_cluster(
     *,
     connect_timeout: float | None = None,
     whole: bool = False,
+    max_message: int = MAX_MESSAGE,
 ) -> AsyncIterator[Node]:
     """Yield a hidden node as soon as it has a connection. Other dials may still be in flight.
 
@@ -46,7 +47,7 @@ async def open_cluster(
         tls=connection.tls.options(),
         epmd=None if connection.fixed_port is None else FixedPort(connection.fixed_port),
         connect_timeout=connect_timeout or default_timeout,
-        max_message=MAX_MESSAGE,
+        max_message=max_message,
         name_prefix=COMMAND_PREFIX,
     )
     async with open_session(settings) as session:

@@ -264,7 +264,8 @@ async def test_flapping_is_summarized_in_log(harness, autojump_clock, caplog):
     harness.up("b@h")
     await trio.sleep(1000)
     harness.up("a@h")
-    assert caplog.messages[9:] == ["b@h is up", "a@h is up"], "stable peers are logged again"
+    later = ["b@h is up", "a@h is up (and 3 more like it were not logged)"]
+    assert caplog.messages[9:] == later, "stable peers are logged again"
 
 
 async def test_relisted_peer_is_up(harness):
