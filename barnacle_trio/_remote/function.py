@@ -115,6 +115,7 @@ class ServeOptions:
     max_concurrent: int | None = None
     # The result of a decorator above ``@remote``, which the worker calls instead of the function.
     wrapper: Callable[..., Any] | None = None
+    in_process: bool | None = None  # None leaves it to the definition.
 
 
 class _Unchanged:
@@ -215,6 +216,7 @@ class RemoteFunction(Generic[P, Result_co]):
         *,
         batch: int | None = _UNCHANGED,
         max_concurrent: int | None = _UNCHANGED,
+        in_process: bool = _UNCHANGED,
     ) -> Self:
         """Return a copy of the function that runs ``implementation`` instead of its own body.
 
@@ -234,6 +236,8 @@ class RemoteFunction(Generic[P, Result_co]):
           max_concurrent: how many calls, or batches, one node runs at a time. It replaces the
             option of `remote`. Without either, batches run one at a time, or one for each core with
             ``in_process``.
+          in_process: replaces the option of `remote`. With False, a test can serve a lambda or a
+            mock, which a worker process could not load.
 
         Raises:
           ConfigurationError: the implementation cannot take the declared parameters, an option is
@@ -248,6 +252,8 @@ class RemoteFunction(Generic[P, Result_co]):
             serving = replace(serving, batch=batch)
         if max_concurrent is not _UNCHANGED:
             serving = replace(serving, max_concurrent=max_concurrent)
+        if in_process is not _UNCHANGED:
+            serving = replace(serving, in_process=in_process)
         if serving.max_concurrent is not None:
             check_count("max_concurrent", serving.max_concurrent)
         if serving.batch is not None:
@@ -304,6 +310,8 @@ def is_wrapper(function: object) -> bool:
 def serve_options_of(function: RemoteFunction[..., Any]) -> ServeOptions:
     """Return how a worker runs a function, for other modules of this package."""
     options = function._serve_options
+    if options.in_process is None:
+        options = replace(options, in_process=function._definition.in_process)
     return replace(options, wrapper=function) if is_wrapper(function) else options
 
 
