@@ -32,6 +32,7 @@ from tests.support.cli_lab import run_python
 from tests.support.dns_server import open_dns_server
 from tests.support.erlang import require_erlangs
 from tests.support.kube_fake import SLICES, open_fake_kube, write_kubeconfig
+from tests.support.page_client import ask
 from tests.support.ports import free_port, start_epmd
 from tests.support.postgres_server import postgres_cluster
 from tests.support.process import run_program, until
@@ -345,7 +346,8 @@ class Application:
 
     def __init__(self, release, page, folder):
         self.folder = folder
-        self.blocks = [block for block in programs_of(release) if block.path == page]
+        paths = (page, page.replace("docs/", "docs/guides/"))  # Later releases have subfolders.
+        self.blocks = [block for block in programs_of(release) if block.path in paths]
         self.files = {}
         # If a file has two versions, start with the first.
         self.save({block.file_name: block for block in reversed(self.blocks) if block.file_name})
@@ -357,6 +359,14 @@ class Application:
 
     def start(self, *arguments, **variables):
         return run_python(*arguments, cwd=self.folder, env=environment() | variables)
+
+    def serve(self, module, *options, **variables):
+        """Start a worker: the file itself if it has a main program, or else `barnacle serve`."""
+        if "__main__" in self.files[f"{module}.py"].text:
+            return self.start(f"{module}.py", **variables)
+
+        variables = {"BARNACLE_COOKIE": COOKIE, **variables}
+        return self.start("-m", "barnacle_trio", "serve", module, *options, **variables)
 
     async def check(self, name, **variables):
         async with self.start(name, **variables) as running:
@@ -382,7 +392,7 @@ async def test_readme_files(release, tmp_path):
             await bob.kill()
         await ann.line("down: bob@127.0.0.1 lost")
 
-    async with readme.start("pricing.py"):
+    async with readme.serve("pricing"):
         await readme.check("checkout.py")
 
 
@@ -391,7 +401,12 @@ async def test_tutorial_files(release, tmp_path):
     tutorial = Application(release, "docs/tutorial.md", tmp_path)
     await tutorial.check_tests("test_shop.py")
 
-    async with tutorial.start("worker.py", "ann"):
+    def start_worker(*arguments, **variables):
+        if "worker.py" in tutorial.files:
+            return tutorial.start("worker.py", *arguments, **variables)
+        return tutorial.serve("shop", **({"BARNACLE_NAME": "ann@127.0.0.1"} | variables))
+
+    async with start_worker("ann"):
         printed = await tutorial.check("client.py")
         await tutorial.check("errors.py")
         async with tutorial.start("steady.py") as steady:
@@ -399,7 +414,7 @@ async def test_tutorial_files(release, tmp_path):
 
     tutorial.save({block.file_name: block for block in tutorial.blocks if block.file_name})
     variables = {"BARNACLE_COOKIE": COOKIE, "BARNACLE_STRATEGY": "epmd:bob@127.0.0.1"}
-    async with tutorial.start("worker.py", BARNACLE_NAME="bob@127.0.0.1", **variables):
+    async with start_worker(BARNACLE_NAME="bob@127.0.0.1", **variables):
         assert await tutorial.check("client.py", **variables) == printed
 
 
@@ -411,7 +426,7 @@ async def test_blocking_client_files(release, tmp_path):
         dict(zip(("shop.py", "script.py", "web.py", "test_web.py"), page.blocks, strict=True))
     )
 
-    async with page.start("shop.py"):
+    async with page.serve("shop"):
         await page.check("script.py")
     await page.check_tests("test_web.py", BARNACLE_STRATEGY="local-epmd", BARNACLE_COOKIE=COOKIE)
 
@@ -422,6 +437,22 @@ async def test_testing_page_file(release, tmp_path):
     [block] = [block for block in page.blocks if block.kind == "py"]
     page.save({"test_price.py": block})
     await page.check_tests("test_price.py")
+
+
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("37fd152b") :])
+async def test_fastapi_files(release, tmp_path, port):
+    async def is_connected():
+        return (await ask(port, "/price/apple")).status == 200
+
+    require_modules("fastapi", "uvicorn")
+    page = Application(release, "docs/asyncio.md", tmp_path)
+    page.save({"web.py": page.blocks[0], "prices.py": page.blocks[1]})
+
+    async with page.start("-m", "uvicorn", "web:app", "--port", port) as web:
+        await web.wait(lambda: "Uvicorn running" in web.err)
+        async with page.serve("prices", "--loop", "asyncio"):
+            await until(is_connected)
+            assert (await ask(port, "/price/pear")).status == 404
 
 
 # -- examples/ ------------------------------------------------------------------------------------
