@@ -1,10 +1,11 @@
 """OpenTelemetry instruments while nodes close and reopen."""
 
 import pytest
+import trio
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
-from barnacle_trio import ConnectError, metrics
+from barnacle_trio import ConnectError, metrics, remote
 from barnacle_trio.metrics import _otel
 from barnacle_trio.testing import MemoryNetwork
 
@@ -17,14 +18,17 @@ class Telemetry:
     def observe(self, node):
         metrics.observe(node, self.provider.get_meter("app"))
 
-    def failed_dials(self, reader=0):
-        """Collect the metrics, and return one counter, or None if it is not reported."""
+    def value(self, name, labels, reader=0):
+        """Collect the metrics, and return one series' value, or None if it is not reported."""
         data = self.readers[reader].get_metrics_data()
         for metric in data.resource_metrics[0].scope_metrics[0].metrics if data else ():
             for point in metric.data.data_points:
-                if (metric.name, point.attributes) == ("barnacle.dials", {"result": "unreachable"}):
+                if (metric.name, point.attributes) == (name, labels):
                     return point.value
         return None
+
+    def failed_dials(self, reader=0):
+        return self.value("barnacle.dials", {"result": "unreachable"}, reader)
 
 
 def open_node():
@@ -34,6 +38,30 @@ def open_node():
 async def fail_to_dial(node):
     with pytest.raises(ConnectError):
         await node.connect("absent@memory")
+
+
+@remote
+async def unserved() -> None: ...
+
+
+async def test_gauge_goes_to_zero_before_it_disappears(autojump_clock, monkeypatch):
+    def longest_wait(reader=0):
+        return telemetry.value("barnacle.function.longest_wait", {"function": "unserved"}, reader)
+
+    telemetry = Telemetry()
+    async with open_node() as node:
+        telemetry.observe(node)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.run, unserved)
+            await trio.sleep(11)
+            assert longest_wait() == 10
+            nursery.cancel_scope.cancel()
+
+        await trio.sleep(5)
+        assert [longest_wait(reader) for reader in (0, 1)] == [0, 0]
+
+        monkeypatch.setattr(_otel, "ZERO_EXPORT_SECONDS", -1)
+        assert [longest_wait(), longest_wait()] == [0, None]
 
 
 async def test_last_values_are_exported_after_close(autojump_clock, monkeypatch):
