@@ -1,4 +1,5 @@
 # Prometheus alerting rules. List this file under `rule_files:` in prometheus.yml.
+# The window of each rate is shorter than the rule's `for`, so that one short burst fires no alert.
 groups:
   - name: barnacle
     rules:
@@ -46,13 +47,35 @@ groups:
             Discovery fails or is paused, or the event loop of the program is blocked. Run: barnacle
             status NODE
 
+      - alert: BarnacleScrapeFailing
+        # A worker serves its metrics from its event loop, so a blocked loop fails the scrape too.
+        expr: up == 0 and on (job, instance) last_over_time(barnacle_read_timestamp_seconds[1d])
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus"
+          description: "The program has ended, or its event loop is blocked. Run: barnacle status NODE"
+
+      - alert: BarnacleFunctionNotServed
+        # This needs no `up`, which is missing for pushed metrics and for a pod that was deleted.
+        expr: >-
+          max by (job, function) (max_over_time(barnacle_function_slots[1h])) > 0
+          unless max by (job, function) (barnacle_function_slots) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No worker reports that it serves {{ $labels.function }}"
+          description: "Check its workers. If the function was removed, this alert ends after an hour."
+
       - alert: BarnacleCallsWaiting
         # Workers report the first condition for callers that have no metrics, such as blocking clients.
         expr: >-
           max by (job, function) (barnacle_function_longest_wait_seconds) > 3
           or histogram_quantile(0.95,
-          sum by (job, function, le) (rate(barnacle_function_wait_time_seconds_bucket[5m]))) > 5
-        for: 2m
+          sum by (job, function, le) (rate(barnacle_function_wait_time_seconds_bucket[2m]))) > 5
+        for: 3m
         labels:
           severity: warning
         annotations:
@@ -61,16 +84,29 @@ groups:
 
       - alert: BarnacleCallsFailing
         expr: >-
-          sum by (job, function) (rate(barnacle_function_calls_total{outcome=~"error|timeout|overloaded|lost"}[5m]))
-          / sum by (job, function) (rate(barnacle_function_calls_total[5m])) > 0.05
-          or sum by (job, function) (rate(barnacle_function_runs_total{result="error"}[5m]))
-          / sum by (job, function) (rate(barnacle_function_runs_total[5m])) > 0.05
+          sum by (job, function) (rate(barnacle_function_calls_total{outcome=~"error|timeout|overloaded|lost"}[4m]))
+          / sum by (job, function) (rate(barnacle_function_calls_total[4m])) > 0.05
+          or sum by (job, function) (rate(barnacle_function_runs_total{result="error"}[4m]))
+          / sum by (job, function) (rate(barnacle_function_runs_total[4m])) > 0.05
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} fail"
           description: "See the logs of its workers, and run: barnacle functions"
+
+      - alert: BarnacleCallsCancelled
+        # A worker sees a timeout as a cancellation. A stream that its reader leaves counts too, so
+        # exclude streams that never end, with {function!="NAME"}.
+        expr: >-
+          sum by (job, function) (rate(barnacle_function_runs_total{result="cancelled"}[4m]))
+          / sum by (job, function) (rate(barnacle_function_runs_total[4m])) > 0.5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} are cancelled while they run"
+          description: "The function is probably slower than the timeout of its callers. Run: barnacle functions"
 
       - alert: BarnacleCallStuck
         expr: barnacle_function_stuck_calls > 0

@@ -95,12 +95,15 @@ tests:
       - {series: 'barnacle_function_calls_total{function="greet",outcome="ok",instance="c",job="x"}', values: "0+100x60"}
       - {series: 'barnacle_function_calls_total{function="greet",outcome="error",instance="c",job="x"}', values: "0+1x60"}
       - {series: 'barnacle_function_calls_total{function="greet",outcome="cancelled",instance="c",job="x"}', values: "0+50x60"}
+      - {series: 'barnacle_function_runs_total{function="greet",result="ok",instance="a",job="x"}', values: "0+100x60"}
+      - {series: 'barnacle_function_runs_total{function="greet",result="cancelled",instance="a",job="x"}', values: "0+50x60"}
       - {series: 'barnacle_function_stuck_calls{function="embed",instance="a",job="x"}', values: "0x4 1x60"}
       - {series: 'barnacle_function_stuck_calls{function="greet",instance="a",job="x"}', values: "0x60"}
     alert_rule_test:
-      - {alertname: BarnacleCallsWaiting, eval_time: 2m, exp_alerts: []}
+      - {alertname: BarnacleCallsWaiting, eval_time: 3m, exp_alerts: []}
+      - {alertname: BarnacleCallsCancelled, eval_time: 8m, exp_alerts: []}
       - alertname: BarnacleCallsWaiting
-        eval_time: 4m
+        eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: warning, function: embed, job: x}
             exp_annotations:
@@ -144,3 +147,74 @@ tests:
             exp_annotations:
               summary: 50% of the calls of greet fail
               description: "See the logs of its workers, and run: barnacle functions"
+
+  - name: the only worker of embed is killed or blocked; greet moves to a new pod; db is not a node
+    interval: 15s
+    input_series:
+      - {series: 'up{instance="a",job="x"}', values: "1x4 0x40"}
+      - {series: 'barnacle_read_timestamp_seconds{instance="a",job="x"}', values: "0+15x4 stale"}
+      - {series: 'barnacle_function_slots{function="embed",instance="a",job="x"}', values: "1x4 stale"}
+      - {series: 'up{instance="b",job="x"}', values: "1x4 0x2 stale"}
+      - {series: 'barnacle_read_timestamp_seconds{instance="b",job="x"}', values: "0+15x4 stale"}
+      - {series: 'barnacle_function_slots{function="greet",instance="b",job="x"}', values: "1x4 stale"}
+      - {series: 'barnacle_function_slots{function="greet",instance="c",job="x"}', values: "_x12 1x40"}
+      - {series: 'up{instance="db",job="x"}', values: "0x40"}
+    alert_rule_test:
+      - {alertname: BarnacleScrapeFailing, eval_time: 3m, exp_alerts: []}
+      - {alertname: BarnacleFunctionNotServed, eval_time: 3m, exp_alerts: []}
+      - alertname: BarnacleScrapeFailing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, job: x}
+            exp_annotations:
+              summary: a does not answer Prometheus
+              description: "The program has ended, or its event loop is blocked. Run: barnacle status NODE"
+      - alertname: BarnacleFunctionNotServed
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, function: embed, job: x}
+            exp_annotations:
+              summary: No worker reports that it serves embed
+              description: Check its workers. If the function was removed, this alert ends after an hour.
+
+  - name: every call times out, and the callers have no metrics
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_function_runs_total{function="embed",result="ok",job="x"}', values: "0x60"}
+      - {series: 'barnacle_function_runs_total{function="embed",result="cancelled",job="x"}', values: "0+8x60"}
+    alert_rule_test:
+      - alertname: BarnacleCallsCancelled
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, job: x}
+            exp_annotations:
+              summary: 100% of the calls of embed are cancelled while they run
+              description: "The function is probably slower than the timeout of its callers. Run: barnacle functions"
+
+  - name: in one burst of 20 s, many calls wait, time out or are cancelled
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_function_longest_wait_seconds{function="embed",job="x"}', values: "0x4 8 9 0x60"}
+      - {series: 'barnacle_function_wait_time_seconds_bucket{function="embed",le="5.0",job="x"}', values: "0+15x60"}
+      - {series: 'barnacle_function_wait_time_seconds_bucket{function="embed",le="10.0",job="x"}', values: "0+15x4 575 1090+15x60"}
+      - {series: 'barnacle_function_wait_time_seconds_bucket{function="embed",le="+Inf",job="x"}', values: "0+15x4 575 1090+15x60"}
+      - {series: 'barnacle_function_calls_total{function="embed",outcome="ok",job="x"}', values: "0+15x60"}
+      - {series: 'barnacle_function_calls_total{function="embed",outcome="timeout",job="x"}', values: "0x4 500 1000x60"}
+      - {series: 'barnacle_function_runs_total{function="embed",result="ok",job="x"}', values: "0+15x60"}
+      - {series: 'barnacle_function_runs_total{function="embed",result="cancelled",job="x"}', values: "0x4 500 1000x60"}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[15m])', eval_time: 15m, exp_samples: []}
+
+  - name: b has another cookie
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_peer_absence_seconds{peer="b@h",condition="refused",instance="a",job="x"}', values: "0+15x20"}
+    alert_rule_test:
+      - {alertname: BarnacleNodeRefused, eval_time: 30s, exp_alerts: []}
+      - alertname: BarnacleNodeRefused
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, peer: b@h}
+            exp_annotations:
+              summary: "b@h cannot connect: wrong cookie, name or certificate"
+              description: "Retrying will not help. On a node that cannot reach it, run: barnacle doctor b@h"
