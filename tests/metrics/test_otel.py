@@ -57,7 +57,7 @@ async def test_gauge_goes_to_zero_before_it_disappears(autojump_clock, monkeypat
             assert longest_wait() == 10
             nursery.cancel_scope.cancel()
 
-        await trio.sleep(5)
+        await trio.sleep(70)  # Until then, the queue is listed because its call was given up.
         assert [longest_wait(reader) for reader in (0, 1)] == [0, 0]
 
         monkeypatch.setattr(_otel, "ZERO_EXPORT_SECONDS", -1)
