@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -15,6 +15,7 @@ from barnacle_trio._errors import BarnacleError, ConfigurationError
 from barnacle_trio._jobs.protocol import SCOPE
 from barnacle_trio._names import NodeName
 from barnacle_trio._remote.protocol import NAME_PREFIX
+from barnacle_trio._status.conditions import MISSING
 from barnacle_trio._table.merge import merge
 from barnacle_trio._table.report import (
     MAX_FUNCTIONS,
@@ -23,11 +24,11 @@ from barnacle_trio._table.report import (
     decode_report,
     encode_report,
 )
-from barnacle_trio.distribution._connections.connection import Connection
 from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.distribution._protocol import pg
 from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
 from barnacle_trio.etf import Atom
+from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -55,14 +56,14 @@ class FunctionSurvey:
         groups: Groups,
         *,
         create_report: Callable[[], Report],
-        connections: Callable[[], Iterator[Connection]],
+        view: StatusCollector,
         call: Callable[[tuple[Atom, str], Any], Awaitable[Any]],
         max_bytes: int,
     ) -> None:
         self._name = name
         self._groups = groups
         self._create_report = create_report
-        self._connections = connections
+        self._view = view
         self._call = call
         self._max_bytes = max_bytes
 
@@ -113,7 +114,7 @@ class FunctionSurvey:
 
     async def _collect(self) -> dict[str, Any]:
         # Hidden peers come last. Most are clients, whose queues their workers report too.
-        peers = [conn for conn in self._connections() if not conn.capabilities.is_foreign]
+        peers = [conn for conn in self._view.connections() if not conn.capabilities.is_foreign]
         peers.sort(key=lambda conn: conn.hidden)
         reports = await self._request_reports(
             [c.peer.name for c in peers if not c.capabilities.is_beam]
@@ -123,7 +124,9 @@ class FunctionSurvey:
         silent = [conn.peer.name for conn in peers if conn.peer.name not in reports]
         unreported = await self._find_functions(silent)
         reports[self._name] = self._create_report()
-        return merge(reports, unreported)
+        tracks = self._view.overview.tracks.values()
+        missing = [track.name for track in tracks if track.condition in MISSING]
+        return merge(reports, unreported, missing)
 
     async def _request_reports(self, peers: list[NodeName]) -> dict[str, Report]:
         peers = peers[:MAX_SURVEYED_PEERS]

@@ -143,7 +143,7 @@ class Runtime:
             name,
             self.groups,
             create_report=self.function_statistics.report,
-            connections=self.view.connections,
+            view=self.view,
             call=self.messaging.call,
             max_bytes=settings.limits.max_bytes - REPLY_OVERHEAD_BYTES,
         )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,13 +12,14 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError
+from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError, printable
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
 from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
 from barnacle_trio._jobs.protocol import BacklogReport
 from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._table.counters import (
+    STEP_SECONDS,
     WINDOW_SECONDS,
     Counters,
     FunctionCounters,
@@ -32,9 +35,13 @@ from .host import Host
 if TYPE_CHECKING:
     from barnacle_trio._jobs.worker import JobWorker
 
+logger = logging.getLogger("barnacle_trio.messages")
+
 # A caller repeats its report while it has a queue. An older report describes a queue that is gone.
 BACKLOG_LIFETIME = 2 + REPORT_INTERVAL
 MAX_REMEMBERED_CALLERS = 10_000  # For each function.
+# Batches count as too slow if most of their calls are given up, and at least this many in a minute.
+MIN_CANCELLED_IN_BATCHES = 10
 
 
 class FunctionStatistics:
@@ -47,11 +54,14 @@ class FunctionStatistics:
         self._host = host
 
     @contextmanager
-    def serving(self, definition: Definition, slots: int) -> Iterator[ServedFunction]:
+    def serving(
+        self, definition: Definition, slots: int, batch: int = 1
+    ) -> Iterator[ServedFunction]:
         """List a function during the block. Yield the observer for its worker."""
         name = definition.name
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
-        self.served[name] = ServedFunction(Declared(name, signature, slots), self.counters[name])
+        declared = Declared(name, signature, slots)
+        self.served[name] = ServedFunction(declared, batch, self.counters[name])
         try:
             yield self.served[name]
         finally:
@@ -86,7 +96,8 @@ class FunctionStatistics:
             queues += self._beam_queues(row.name, served.worker, now)
 
         declared = [served.declared for served in self.served.values()]
-        return Report.create(declared, activity, [q for q in queues if q.length or q.abandoned])
+        report = Report.create(declared, activity, [q for q in queues if q.length or q.abandoned])
+        return report._replace(is_draining=self._host.processes.work.drain_started.is_set())
 
     def _own_queues(self, now: float) -> Iterator[Queue]:
         """Yield one queue for each function, which covers all submitters of this node."""
@@ -138,9 +149,11 @@ class _CallerBacklog:
 class ServedFunction:
     """The `WorkerObserver` of one function."""
 
-    def __init__(self, declared: Declared, counters: FunctionCounters) -> None:
+    def __init__(self, declared: Declared, batch: int, counters: FunctionCounters) -> None:
         self.declared = declared
         self.worker: JobWorker | None = None
+        self._batch = batch
+        self._next_batch_check = -math.inf
         self._counters = counters
         self._cancelled = RecentCount()
         # These outlive their sessions, because a caller that gives up often exits.
@@ -155,6 +168,24 @@ class ServedFunction:
     def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         result: RunResult = "cancelled" if is_cancelled else "ok" if is_ok else "error"
         self._counters.record_run(now, now - started_at, result)
+        if is_cancelled and now >= self._next_batch_check:
+            problem = self._batch_problem(now)
+            self._next_batch_check = now + (WINDOW_SECONDS if problem else STEP_SECONDS)
+            if problem:
+                logger.warning("[%s] %s", printable(self.declared.name), problem)
+
+    def _batch_problem(self, now: float) -> str | None:
+        """Describe batches that take longer than their callers wait. More workers do not help."""
+        if self._batch == 1:
+            return None
+        runs = self._counters.recent_runs(now)
+        cancelled = runs.results["cancelled"]
+        if cancelled < MIN_CANCELLED_IN_BATCHES or 2 * cancelled <= runs.times.count:
+            return None
+        return (
+            f"{cancelled} of {runs.times.count} calls in the last minute were given up while their "
+            f"batch ran: lower batch={self._batch}, or raise the callers' timeout"
+        )
 
     def backlog_reported(self, pid: Pid, report: BacklogReport, abandoned: int, now: float) -> None:
         backlog = self._backlogs.pop(pid, None) or _CallerBacklog(report, now)
@@ -173,6 +204,7 @@ class ServedFunction:
 
     def activity(self, worker: JobWorker, stuck_calls: list[RunningCall], now: float) -> Activity:
         runs = self._counters.recent_runs(now)
+        problems = {"batch": self._batch_problem(now)}
         activity = Activity(
             self.declared.name,
             worker.used_slots,
@@ -180,6 +212,7 @@ class ServedFunction:
             runs.times.means(),
             errors=runs.results["error"],
             cancelled=self._cancelled.recent(now),
+            problems=[(kind, text) for kind, text in problems.items() if text],
         )
         if not stuck_calls:
             return activity

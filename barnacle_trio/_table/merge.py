@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,6 +14,10 @@ from .report import MAX_FUNCTIONS, Activity, Declared, Queue, Report
 SCHEMA_VERSION = 1
 # A queue is a problem once a call has waited in it for longer than this many seconds.
 MAX_HEALTHY_WAIT = 3.0
+# A worker is a problem if more than this share of its calls fail, while others are healthy.
+FAILING_SHARE = 0.5
+HEALTHY_SHARE = 0.1
+MIN_COMPARED_CALLS = 10  # With fewer on either side, the difference could be chance.
 MAX_LISTED_NODES = 20
 MAX_LISTED_SIGNATURES = 3
 
@@ -28,10 +32,15 @@ class _Function:
     queues: dict[tuple[str, str], Queue] = field(default_factory=dict)  # By caller.
 
 
-def merge(reports: Mapping[str, Report], unreported: Mapping[str, Iterable[str]]) -> dict[str, Any]:
+def merge(
+    reports: Mapping[str, Report],
+    unreported: Mapping[str, Iterable[str]],
+    unreachable: Iterable[str] = (),
+) -> dict[str, Any]:
     """Return the table as JSON data, with the functions that have problems first.
 
     ``unreported`` has the names of the functions of each node that has sent no report.
+    ``unreachable`` has the nodes that should be connected, but are not.
     """
     functions: defaultdict[str, _Function] = defaultdict(_Function)
     for declarations, nodes in _group_by_digest(reports):
@@ -44,26 +53,34 @@ def merge(reports: Mapping[str, Report], unreported: Mapping[str, Iterable[str]]
             functions[activity.name].activity[node] = activity
         for queue in report.queues:
             # All of a caller's workers report its queue, but its own node knows it best.
-            if queue.node == node or queue.node not in reports:
-                queues = functions[queue.name].queues
-                key = (queue.node, queue.caller)
-                queues[key] = max(queue, queues.get(key, queue))
+            is_repeated = queue.node != node and queue.node in reports
+            counted = queue._replace(length=0) if is_repeated else queue
+            queues = functions[queue.name].queues
+            key = (queue.node, queue.caller)
+            queues[key] = max(counted, queues.get(key, counted))
 
     for node, names in unreported.items():
         for name in names:
             functions[name].workers.append(node)
 
-    rows = [_row(name, function) for name, function in functions.items()]
+    draining = {node for node, report in reports.items() if report.is_draining and report.declared}
+    rows = [_row(name, function, draining) for name, function in functions.items()]
     rows.sort(key=lambda row: (not row["problems"], row["name"]))
-    silent_workers = sorted(node for node, names in unreported.items() if names)
+    served = [len(report.declared) + report.left_out for report in reports.values()]
     return {
         "schema": SCHEMA_VERSION,
         "functions": rows[:MAX_FUNCTIONS],
-        "left_out": max(0, len(rows) - MAX_FUNCTIONS),
+        "left_out": max(MAX_FUNCTIONS, len(rows), *served) - MAX_FUNCTIONS,
         "complete": all(report.is_complete for report in reports.values()),
-        "unreported": silent_workers[:MAX_LISTED_NODES],
-        "unreported_count": len(silent_workers),
+        **_list_nodes("unreported", (node for node, names in unreported.items() if names)),
+        **_list_nodes("unreachable", unreachable),
+        **_list_nodes("draining", draining),
     }
+
+
+def _list_nodes(key: str, nodes: Iterable[str]) -> dict[str, Any]:
+    names = sorted(nodes)
+    return {key: names[:MAX_LISTED_NODES], f"{key}_count": len(names)}
 
 
 def _group_by_digest(
@@ -77,7 +94,7 @@ def _group_by_digest(
         yield reports[nodes[0]].declared, nodes
 
 
-def _row(name: str, function: _Function) -> dict[str, Any]:
+def _row(name: str, function: _Function, draining: set[str]) -> dict[str, Any]:
     activity = function.activity.values()
     queues = function.queues.values()
     run_times = [bucket for row in activity for bucket in row.run_times]
@@ -88,7 +105,7 @@ def _row(name: str, function: _Function) -> dict[str, Any]:
         "signature": signatures[0][0] if signatures else None,
         "workers": sorted(function.workers)[:MAX_LISTED_NODES],
         "worker_count": len(function.workers),
-        "slots": sum(declared.slots * len(nodes) for declared, nodes in function.declarations),
+        "slots": _count_slots(function, draining),
         "used_slots": sum(row.used_slots for row in activity),
         "waiting": sum(queue.length for queue in queues),
         "longest_wait_s": max((queue.waited for queue in queues if queue.length), default=0.0),
@@ -96,19 +113,44 @@ def _row(name: str, function: _Function) -> dict[str, Any]:
         "median_s": percentile(run_times, 50),
         "p95_s": percentile(run_times, 95),
         "errors": sum(row.errors for row in activity),
-        "given_up": sum(row.cancelled for row in activity) + sum(q.abandoned for q in queues),
+        "given_up": sum(row.cancelled for row in activity) + _count_abandoned(queues),
         "stuck_calls": sum(row.stuck_calls for row in activity),
     }
     if function.workers and not function.declarations:  # Unknown is not the same as zero.
         row |= dict.fromkeys(("slots", "used_slots", "calls_per_s", "errors", "stuck_calls"))
 
+    logged = _logged_problems(function.activity)
     problems = {
-        "queue": _queue_problem(row),
+        **logged,
+        "queue": _queue_problem(row, is_explained=bool(logged)),
         "stuck": _stuck_problem(function.activity),
+        "errors": _errors_problem(function.activity),
         "signatures": _signature_problem(signatures),
     }
     row["problems"] = [{"kind": kind, "text": text} for kind, text in problems.items() if text]
     return {key: round(value, 6) if type(value) is float else value for key, value in row.items()}
+
+
+def _count_slots(function: _Function, draining: set[str]) -> int:
+    """Count the slots of all workers, except the free ones of those that take no more calls."""
+    serving = sum(
+        declared.slots * (len(nodes) - len(draining.intersection(nodes)))
+        for declared, nodes in function.declarations
+    )
+    return serving + sum(row.used_slots for n, row in function.activity.items() if n in draining)
+
+
+def _count_abandoned(queues: Iterable[Queue]) -> int:
+    """Count the calls that were given up while they waited.
+
+    For each node, its own number or that of its workers counts, whichever is higher: only the
+    workers know of an earlier program with the same name, such as the last run of a script.
+    """
+    own: Counter[str] = Counter()
+    from_workers: Counter[str] = Counter()
+    for queue in queues:
+        (from_workers if queue.caller else own)[queue.node] += queue.abandoned
+    return (own | from_workers).total()
 
 
 def _signatures(function: _Function) -> list[tuple[str, list[str]]]:
@@ -119,7 +161,17 @@ def _signatures(function: _Function) -> list[tuple[str, list[str]]]:
     return sorted(variants.items(), key=lambda variant: -len(variant[1]))
 
 
-def _queue_problem(row: Mapping[str, Any]) -> str | None:
+def _logged_problems(activity: Mapping[str, Activity]) -> dict[str, str]:
+    """Return the problems that workers have described themselves, one of each kind."""
+    return {
+        kind: f"on {node}, {text}"
+        for node in sorted(activity, reverse=True)
+        for kind, text in activity[node].problems
+        if kind in ("deadlock", "batch")
+    }
+
+
+def _queue_problem(row: Mapping[str, Any], *, is_explained: bool) -> str | None:
     if row["longest_wait_s"] <= MAX_HEALTHY_WAIT:
         return None
 
@@ -127,7 +179,7 @@ def _queue_problem(row: Mapping[str, Any]) -> str | None:
     text = f"{calls} waiting, for up to {format_duration(row['longest_wait_s'])}"
     if not row["workers"]:
         return f"{text}, and no node serves it"
-    return f"{text}: add workers, or raise max_concurrent"
+    return text if is_explained else f"{text}: add workers, or raise max_concurrent"
 
 
 def _stuck_problem(activity: Mapping[str, Activity]) -> str | None:
@@ -140,6 +192,23 @@ def _stuck_problem(activity: Mapping[str, Activity]) -> str | None:
     location = f", in {oldest.stuck_location}" if oldest.stuck_location else ""
     others = f"; {count} calls are stuck" if count > 1 else ""
     return f"{text} cancelled{location}{others}"
+
+
+def _errors_problem(activity: Mapping[str, Activity]) -> str | None:
+    """Name a worker on which most calls fail. If they fail quickly, it gets more than its share."""
+    runs = {node: sum(count for _mean, count in row.run_times) for node, row in activity.items()}
+    errors = {node: row.errors for node, row in activity.items()}
+    failing = [n for n in runs if errors[n] > FAILING_SHARE * runs[n]]
+    healthy = [n for n in runs if errors[n] < HEALTHY_SHARE * runs[n]]
+    if min(sum(errors[n] for n in failing), sum(runs[n] for n in healthy)) < MIN_COMPARED_CALLS:
+        return None
+
+    node = max(failing, key=errors.__getitem__)
+    others = f"; most calls fail on {len(failing)} workers" if failing[1:] else ""
+    return (
+        f"{errors[node]} of {runs[node]} calls on {node} have failed in the last minute, while "
+        f"other workers succeed: see its log{others}"
+    )
 
 
 def _signature_problem(signatures: Sequence[tuple[str, list[str]]]) -> str | None:

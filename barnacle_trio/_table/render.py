@@ -19,17 +19,26 @@ MAX_PAGE_FINDINGS = 5
 
 _TITLES = ("WORKERS", "SLOTS", "WAITING", "CALLS/S", "MEDIAN", "P95", "ERRORS", "GAVE UP")
 _HEADLINES = {
+    "deadlock": "calls of {} may be deadlocked",
+    "batch": "calls of {} time out during their batch",
     "queue": "calls of {} are waiting too long",
     "stuck": "cancelled calls of {} are stuck",
+    "errors": "calls of {} fail on some workers",
     "signatures": "the signatures of {} differ between workers",
+}
+_NODE_NOTES = {
+    "unreported": "No numbers from {}: an older release, no response, or answer_status=False.",
+    "unreachable": "No connection to {}: down, frozen, draining, or refused. See barnacle doctor.",
+    "draining": "The free slots of draining workers are not counted: {}.",
 }
 
 
 def render_table(table: dict[str, Any]) -> list[str]:
     """Return the lines of ``barnacle functions``, without any control characters."""
     functions = table["functions"]
+    notes = list(_notes(table))
     if not functions:
-        return ["no functions are served"]
+        return [one_line(text, MAX_LINE_LENGTH) for text in ("no functions are served", *notes)]
 
     rows = [("FUNCTION", *_TITLES), *((one_line(row["name"]), *_cells(row)) for row in functions)]
     name_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
@@ -48,7 +57,7 @@ def render_table(table: dict[str, Any]) -> list[str]:
         for function in functions
         for problem in function["problems"]
     ]
-    remarks += _notes(table)
+    remarks += notes
     if remarks:
         lines += [" ", *remarks]
     return [one_line(text, MAX_LINE_LENGTH).rstrip() for text in lines]
@@ -88,9 +97,10 @@ def _format_seconds(seconds: float | None) -> str:
 
 def _notes(table: dict[str, Any]) -> Iterator[str]:
     """Yield a sentence for each thing that the table lacks."""
-    if count := table["unreported_count"]:
-        nodes = ", ".join(table["unreported"][:3]) + (f" and {count - 3} more" if count > 3 else "")
-        yield f"No numbers from {nodes}: an older release, no response, or answer_status=False."
+    for key, template in _NODE_NOTES.items():
+        if count := table.get(f"{key}_count"):  # The table of an older release lacks some keys.
+            more = f" and {count - 3} more" if count > 3 else ""
+            yield template.format(", ".join(table[key][:3]) + more)
     if not table["complete"]:
         yield "Some numbers are too low, because nodes have reported only their busiest functions."
     if table["left_out"]:

@@ -12,6 +12,7 @@ from .counters import BUCKET_BOUNDS
 
 MAX_FUNCTIONS = 2000  # In a report, and in the table.
 MAX_TEXT_CHARS = 500
+MAX_PROBLEMS = 10  # Of one function on one node.
 MAX_NUMBER = 10**15
 
 _DIGEST = re.compile("[0-9a-f]{16}")
@@ -26,7 +27,10 @@ class Declared(NamedTuple):
 
 
 class Activity(NamedTuple):
-    """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call."""
+    """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call.
+
+    ``problems`` has the kind and the description of each problem that the worker has logged.
+    """
 
     name: str
     used_slots: int
@@ -37,6 +41,7 @@ class Activity(NamedTuple):
     stuck_calls: int = 0
     stuck_seconds: float = 0.0
     stuck_location: str = ""
+    problems: Sequence[tuple[str, str]] = ()
 
 
 class Queue(NamedTuple):
@@ -58,7 +63,8 @@ class Queue(NamedTuple):
 class Report(NamedTuple):
     """``digest`` identifies ``declared``, which rarely changes and is the same on many nodes.
 
-    ``is_complete`` is false if rows were left out.
+    ``is_complete`` is false if rows of activity or of queues were left out. ``left_out`` counts the
+    functions that are missing from ``declared``.
     """
 
     digest: str
@@ -66,19 +72,23 @@ class Report(NamedTuple):
     activity: Sequence[Activity]
     queues: Sequence[Queue]
     is_complete: bool = True
+    left_out: int = 0
+    is_draining: bool = False
 
     @classmethod
     def create(
         cls, declared: Sequence[Declared], activity: Sequence[Activity], queues: Sequence[Queue]
     ) -> Report:
         """Return a report with the most important rows first, so that `shortened` keeps them."""
-        kept = sorted(declared)[:MAX_FUNCTIONS]
+        in_use = {row.name for row in activity} | {row.name for row in queues}
+        by_importance = sorted(declared, key=lambda row: (row.name not in in_use, row.name))
+        kept = sorted(by_importance[:MAX_FUNCTIONS])
         return cls(
             sha256(json.dumps(kept).encode()).hexdigest()[:16],
             kept,
             sorted(activity, key=lambda row: (-row.stuck_calls, -row.used_slots, -row.rate)),
             sorted(queues, key=lambda row: -row.waited),
-            len(kept) == len(declared),
+            left_out=len(declared) - len(kept),
         )
 
     def shortened(self, max_rows: int) -> Report:
@@ -97,6 +107,8 @@ def encode_report(report: Report, *, with_declared: bool) -> bytes:
         "activity": report.activity,
         "queues": report.queues,
         "complete": report.is_complete,
+        "left_out": report.left_out,
+        "draining": report.is_draining,
     }
     return json.dumps(fields, separators=(",", ":")).encode()
 
@@ -119,23 +131,36 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             declared = [Declared(*row) for row in rows]
 
         columns = (_text, _count, _number, _run_times, _count, _count, _count, _number, _text)
-        activity = [Activity(*row) for row in _rows(fields["activity"], max_rows, *columns)]
+        rows = _rows(fields["activity"], max_rows, *columns, _problems)
+        activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]
-        return Report(digest, declared, activity, queues, fields["complete"] is True)
+        return Report(
+            digest,
+            declared,
+            activity,
+            queues,
+            is_complete=fields["complete"] is True,
+            left_out=_count(fields.get("left_out", 0)),
+            is_draining=fields.get("draining") is True,
+        )
     except (LookupError, TypeError, RecursionError) as error:
         raise ValueError("malformed report") from error
 
 
 def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any]) -> list[Any]:
-    """Check each value with the function for its column. A later release may add columns."""
+    """Check each value with the function for its column. Releases differ in the last columns."""
     if type(rows) is not list or len(rows) > max_rows:
         raise ValueError(f"expected a list of at most {max_rows} rows")
-    return [[check(row[index]) for index, check in enumerate(columns)] for row in rows]
+    return [[check(value) for check, value in zip(columns, row, strict=False)] for row in rows]
 
 
 def _run_times(rows: Any) -> list[tuple[float, int]]:
     return [(mean, count) for mean, count in _rows(rows, len(BUCKET_BOUNDS) + 1, _number, _count)]
+
+
+def _problems(rows: Any) -> tuple[tuple[str, str], ...]:
+    return tuple((kind, text) for kind, text in _rows(rows, MAX_PROBLEMS, _text, _text))
 
 
 def _text(value: Any) -> str:

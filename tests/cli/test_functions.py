@@ -37,8 +37,10 @@ async def test_table_from_discovery_or_from_one_node():
         found = workers_by_function(await output("functions", "--json"))
         assert found == {"nap": both, "tokens": both}
 
-        env = environ(BARNACLE_STRATEGY=f"epmd:{second.name}")
-        listed = await barnacle("functions", "--json", env=env)
+        async with open_node(unique("c"), cookie="another") as refusing:
+            env = environ(BARNACLE_STRATEGY=f"epmd:{second.name},{refusing.name}")
+            listed = await barnacle("functions", "--json", env=env)
+        assert json.loads(listed.out)["unreachable"] == [refusing.name]
         assert workers_by_function(listed.out)["nap"] == [second.name]
 
         await first.connect(second.name)

@@ -10,6 +10,7 @@ import trio
 from barnacle_trio import Atom, RemoteError, open_node, remote
 from barnacle_trio._node import function_survey
 from barnacle_trio._node.node import runtime_of
+from barnacle_trio._table.render import render_table
 from tests.remote.shop import (
     CALLER,
     ONE,
@@ -175,6 +176,36 @@ async def test_new_worker_does_not_count_what_was_given_up_before(autojump_clock
         row = await row_of(viewer)
         assert (row["waiting"], row["given_up"]) == (1, 0)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_input_bad", [False, True])
+async def test_worker_is_named_if_calls_fail_only_there(autojump_clock, is_input_bad):
+    async def broken(seconds):
+        raise RuntimeError("CUDA error")
+
+    async with open_cluster(embed) as (caller, _worker), trio.open_nursery() as nursery:
+        await nursery.start(caller.serve, embed.implement(broken))
+        for node in [CALLER] * 12 + [ONE] * 10:
+            await call(caller, embed.options(node=node), 0 if is_input_bad else 0.1)
+        found = problems(await row_of(caller))
+        nursery.cancel_scope.cancel()
+
+    assert list(found) == ([] if is_input_bad else ["errors"])
+    assert is_input_bad or found["errors"].startswith(f"12 of 12 calls on {CALLER} have failed")
+
+
+async def test_free_slots_of_draining_worker_are_not_counted(autojump_clock):
+    async with (
+        open_cluster(embed, workers=(ONE, TWO)) as (caller, one, _two),
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(call, caller, embed.options(node=ONE), 5)
+        await trio.sleep(1)
+        nursery.start_soon(one.drain, 30)
+        table = await table_of(caller)
+
+    assert [(row["used_slots"], row["slots"]) for row in table["functions"]] == [(1, 3)]
+    assert render_table(table)[-1].endswith(f"draining workers are not counted: {ONE}.")
 
 
 async def test_calls_without_worker_are_listed(autojump_clock):

@@ -40,6 +40,9 @@ def test_report_survives_encoding():
         {"activity": [BUSY._replace(rate=float("nan"))]},
         {"activity": [BUSY._replace(errors=10**400)]},
         {"activity": [BUSY._replace(run_times=[(1, 1)] * 100)]},
+        {"activity": [BUSY._replace(problems=[("batch", 1)])]},
+        {"activity": [BUSY._replace(problems=[("batch", "")] * 100)]},
+        {"left_out": -1},
         {"queues": [QUEUE] * 11},
         {"queues": [QUEUE._replace(length=-1)]},
         {"queues": [QUEUE._replace(waited="long")]},
@@ -57,6 +60,35 @@ def test_shortened_report_keeps_problems():
     report = Report.create([], [BUSY, stuck], [QUEUE._replace(waited=1), QUEUE]).shortened(1)
     assert (report.activity, report.queues, report.is_complete) == ([stuck], [QUEUE], False)
     assert "too low" in render_table(merge({"a@h": report}, {}))[-1]
+
+
+def test_report_and_table_of_older_release_are_read():
+    fields = {"digest": REPORT.digest, "declared": [EMBED], "queues": [QUEUE], "complete": True}
+    data = json.dumps({**fields, "activity": [BUSY[:9]]}).encode()
+    assert decode_report(data, {}, 10) == REPORT
+
+    table = merge({"a@h": REPORT}, {})
+    older = {key: table[key] for key in table if not key.startswith(("unreachable", "draining"))}
+    assert render_table(older) == render_table(table)
+
+
+def test_idle_functions_beyond_limit_are_counted():
+    idle = [EMBED._replace(name=f"a{number}") for number in range(MAX_FUNCTIONS + 99)]
+    data = encode_report(Report.create([*idle, EMBED], [BUSY], [QUEUE]), with_declared=True)
+    table = merge(dict.fromkeys(["a@h", "b@h"], decode_report(data, {}, 10)), {})
+
+    assert (table["functions"][0]["name"], table["functions"][0]["slots"]) == ("embed", 4)
+    assert (table["left_out"], table["complete"]) == (100, True)
+    assert render_table(table)[-1] == "100 more functions are not shown."
+
+
+def test_problem_that_worker_has_logged_replaces_advice_to_add_workers():
+    slow = BUSY._replace(problems=[("batch", "lower batch=32"), ("of a later release", "")])
+    table = merge({"a@h": Report.create([EMBED], [slow], [QUEUE])}, {})
+    assert render_table(table)[-2:] == [
+        "! embed: on a@h, lower batch=32",
+        "! embed: 58 calls are waiting, for up to 5.8 s",
+    ]
 
 
 def test_caller_is_counted_once_and_knows_its_own_queue_best():

@@ -7,8 +7,11 @@ const MIN_ROWS_FOR_FILTER = 10;
 
 const COLUMNS = ["Workers", "Slots in use", "Waiting", "Calls/s", "Median", "95th pct.", "Errors", "Gave up"];
 // The column that shows each kind of problem.
-const PROBLEM_COLUMNS = {queue: "Waiting", stuck: "Slots in use"};
-const PROBLEM_LABELS = {queue: "long wait", stuck: "stuck call", signatures: "signatures differ"};
+const PROBLEM_COLUMNS = {deadlock: "Slots in use", batch: "Gave up", queue: "Waiting", stuck: "Slots in use", errors: "Errors"};
+const PROBLEM_LABELS = {
+  deadlock: "deadlock", batch: "slow batches", queue: "long wait", stuck: "stuck call", errors: "failing worker",
+  signatures: "signatures differ",
+};
 
 $("function-columns").append(...COLUMNS.map((title) => html("th", "num", title)));
 
