@@ -14,7 +14,9 @@ ERPC_MODULE = "python"
 ARGS = Atom("args")
 KWARGS = Atom("kwargs")
 TRACE = Atom("trace")
+CONTEXT = Atom("context")
 READER = Atom("reader")
+TYPED = Atom("typed")  # The arguments as they were typed for ``barnacle call``.
 
 # The keys of a declared exception.
 CLASS = Atom("class")

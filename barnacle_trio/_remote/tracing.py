@@ -85,8 +85,13 @@ def record_worker(call: CallSpan | None, node: str | None) -> None:
         call.span.set_attributes(_worker_attributes(node))
 
 
-def end_span(call: CallSpan | None, error: BaseException | None = None) -> None:
-    """End a span, and record the call's exception. A cancellation does not count as an error."""
+def end_span(
+    call: CallSpan | None, error: BaseException | None = None, end_time: int | None = None
+) -> None:
+    """End a span, and record the call's exception. A cancellation does not count as an error.
+
+    ``end_time`` is a value of `time.time_ns`, and defaults to now.
+    """
     if call is None:
         return
 
@@ -96,9 +101,14 @@ def end_span(call: CallSpan | None, error: BaseException | None = None) -> None:
 
         remote_type = error.type_name if isinstance(error, RemoteError) else None
         span.record_exception(error)
-        span.set_attribute("error.type", remote_type or type(error).__qualname__)
+        span.set_attribute("error.type", remote_type or _qualified_name(type(error)))
         span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
-    span.end()
+    span.end(end_time)
+
+
+def _qualified_name(cls: type) -> str:
+    """Spell a class as `RemoteError.type_name` does, so that both spans of a call agree."""
+    return f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
 
 
 def _read_headers(request: Any) -> dict[str, str]:

@@ -142,6 +142,8 @@ async def test_both_spans_record_the_exception(recorder):
     spans = recorder.exporter.get_finished_spans()
     assert [span.status.status_code for span in spans] == [trace.StatusCode.ERROR] * 6
     assert [event.name for span in spans for event in span.events] == ["exception"] * 6
+    types = [span.attributes["error.type"] for span in spans]
+    assert types == ["tests.remote.shop.OutOfStock"] * 4 + ["ValueError"] * 2
 
 
 async def test_abandoned_calls_end_their_spans(recorder, autojump_clock):
