@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from time import perf_counter
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import trio
 
@@ -149,10 +149,22 @@ class SharedTasks:
 def first_step(coroutine: Coroutine[Any, Any, Any], context: Context) -> Awaitable[Any]:
     """Run a coroutine in ``context`` until it first suspends. Return an awaitable to resume it.
 
+    If the coroutine raises, as it does on Ctrl-C, the awaitable raises that exception. Callers
+    therefore clean up in one place, wherever the coroutine was interrupted.
+
     Raises:
       StopIteration: the coroutine has finished; the exception holds its result.
     """
-    return _resume(context, coroutine, context.run(coroutine.send, None))
+    try:
+        return _resume(context, coroutine, context.run(coroutine.send, None))
+    except StopIteration:
+        raise
+    except BaseException as error:  # noqa: ASYNC103 - the awaitable raises it
+        return _raise(error)  # noqa: ASYNC104 - see above
+
+
+async def _raise(error: BaseException) -> NoReturn:
+    raise error
 
 
 def start_eagerly(coroutine: Coroutine[Any, Any, None], context: Context) -> Awaitable[None] | None:
