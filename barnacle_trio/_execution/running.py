@@ -29,6 +29,7 @@ class RunningCall:
 
     Attributes:
       name: the name under which the function is served.
+      loop_thread: the identifier of the thread of the node's event loop.
       started_at: the time of the start, on Trio's clock.
       cancelled_at: the time of the cancellation, or None.
       is_stuck: whether the call has outlived its cancellation by `STUCK_TIMEOUT`.
@@ -41,6 +42,7 @@ class RunningCall:
         "cancelled_at",
         "coroutine",
         "is_stuck",
+        "loop_thread",
         "name",
         "started_at",
         "thread",
@@ -49,6 +51,7 @@ class RunningCall:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.loop_thread = get_ident()
         self.started_at = 0.0
         self.cancelled_at: float | None = None
         self.is_stuck = False

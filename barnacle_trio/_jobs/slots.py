@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from threading import get_ident
 from typing import Protocol
 
 from barnacle_trio._execution.running import thread_released
@@ -14,6 +15,8 @@ from .protocol import Level
 
 class SlotHolder(Protocol):
     """A running call of a job function."""
+
+    loop_thread: int
 
     @property
     def is_over(self) -> bool:
@@ -33,10 +36,22 @@ class SlotHolder(Protocol):
 current_job: ContextVar[SlotHolder | None] = ContextVar("current job", default=None)
 
 
+def _enclosing_job() -> SlotHolder | None:
+    """Return the running job to which the current task belongs, if any.
+
+    A plain function may run an event loop of its own. Its tasks inherit `current_job`, but they
+    submit to other nodes, and must not touch the job's worker from their thread.
+    """
+    job = current_job.get()
+    if job is None or job.is_over or job.loop_thread != get_ident():
+        return None
+    return job
+
+
 def submission_level() -> Level:
     """Return the nesting level for any job that the current task submits."""
-    job = current_job.get()
-    if job is None or job.is_over:
+    job = _enclosing_job()
+    if job is None:
         return Level.TOP
     if job.level is Level.LOCKED or held_locks.get():
         return Level.LOCKED
@@ -46,8 +61,8 @@ def submission_level() -> Level:
 @asynccontextmanager
 async def slot_released() -> AsyncIterator[None]:
     """If the current task belongs to a job, free the job's slot during the block."""
-    job = current_job.get()
-    if job is None or job.is_over:
+    job = _enclosing_job()
+    if job is None:
         yield
         return
 
