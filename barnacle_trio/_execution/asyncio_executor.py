@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
+from functools import wraps
+from inspect import iscoroutine
 from time import perf_counter
 from typing import Any, TypeVar
 
@@ -18,6 +20,7 @@ from .failure import Failure
 from .item_buffer import ItemBuffer
 from .running import track_coroutine
 from .shared_tasks import SharedTasks
+from .task_executor import copy_async_items
 
 T = TypeVar("T")
 
@@ -58,40 +61,62 @@ class AsyncioExecutor(Executor):
         return failure
 
     async def call(self, args: Sequence[Any]) -> Any:
-        _track_current_task()
+        if (task := asyncio.current_task()) is not None:
+            track_coroutine(task.get_coro())
         result = await self._function(*args)
         return result if self.encode is None else self.encode(result)
 
     async def _produce(self, args: Sequence[Any], buffer: ItemBuffer) -> None:
-        _track_current_task()
+        await copy_async_items(self._function(*args), buffer, _wait_for_space)
+
+
+async def _wait_for_space(buffer: ItemBuffer) -> None:
+    """Do what `ItemBuffer.wait_for_space` does, in an asyncio task."""
+    await asyncio.sleep(0)
+    while buffer.is_full and not buffer.is_closed:
         has_changed = asyncio.Event()
         buffer.wake_producer = has_changed.set
+        await has_changed.wait()
 
-        async with aclosing(self._function(*args)) as items:
-            async for item in items:
-                buffer.put(buffer.encode(item))
-                while buffer.is_full:
-                    has_changed.clear()
-                    await has_changed.wait()
+
+class _FunctionTask(asyncio.Task[T]):
+    """The task of a user function. It bypasses the loop's task factory, which may be eager.
+
+    An eager task would start inside the Trio task that creates it.
+    """
+
+    is_stopping = False
+
+    def stop(self, message: str) -> None:
+        """Cancel the task for good. A second cancellation would interrupt its cleanup."""
+        if not self.is_stopping:
+            self.is_stopping = True
+            self.cancel(message)
+
+    def cancel(self, msg: Any = None) -> bool:
+        # At its end, `asyncio.run` cancels all tasks while the loop is paused. `cancelling` cannot
+        # tell that from a timeout inside the function, after which the function may continue.
+        if not self.get_loop().is_running():
+            self.is_stopping = True
+        return super().cancel(msg)
 
 
 class _AsyncioSubmission(Submission):
     """Submitted calls that run in asyncio tasks. No Trio task waits for them."""
 
     _executor: AsyncioExecutor
-    _task: asyncio.Task[None] | None = None  # Of the current call.
+    _task: _FunctionTask[None] | None = None  # Of the current call.
 
     def schedule_next(self) -> None:
         if self._index == len(self._calls):
             return
 
-        # The loop's task factory is not used, as in `open_asyncio_task`.
         args, context = self._calls[self._index]
         run = self._run(args, copy_context())
-        self._task = asyncio.Task(run, loop=self._executor.loop, context=context)
+        self._task = _FunctionTask(run, loop=self._executor.loop, context=context)
         self._task.add_done_callback(self._on_cancelled_before_start)
         if self._index in self._cancelled:
-            self._task.cancel("the call was cancelled")
+            self._task.stop("the call was cancelled")
 
     async def _run(self, args: Sequence[Any], outer_context: Context) -> None:
         # The task delivers its own result, because a callback would take another pass of the loop.
@@ -103,9 +128,9 @@ class _AsyncioSubmission(Submission):
         try:
             result = await _keep_loop_running(self._executor.call, (args,))
         except asyncio.CancelledError:  # noqa: ASYNC103 - the task ends with this call
-            result = self._result_for(None)
+            result = self._cancellation_result()
         except Exception as error:
-            result = self._result_for(error)
+            result = Failure.capture(error)
 
         self._task = None
         wait_detector.cancel()
@@ -115,23 +140,33 @@ class _AsyncioSubmission(Submission):
         del result  # The traceback of a failure may refer to this frame.
 
     def _on_cancelled_before_start(self, _task: object) -> None:
+        result = self._cancellation_result()
         self._task = None
-        self._finish(self._result_for(None))
+        self._finish(result)
 
-    def _result_for(self, error: Exception | None) -> Any:
-        """Return the result of a call that has raised ``error``. None means a cancellation."""
-        name = self._executor.name
-        if self._index not in self._cancelled:
-            return Failure.capture(_cancelled_error(name) if error is None else error)
-        if error is not None:
-            log_cleanup_error(name, error)
-        return CANCELLED
+    def _cancellation_result(self) -> Any:
+        """Return `CANCELLED`, or a `Failure` if user code has cancelled the task."""
+        if self._task is not None and self._task.is_stopping:
+            return CANCELLED
+        return Failure.capture(_cancelled_error(self._executor.name))
 
     def _cancel(self, index: int) -> None:
-        # A second cancellation would interrupt the function's cleanup.
-        if index == self._index and index not in self._cancelled and self._task is not None:
-            self._task.cancel("the call was cancelled")
         self._cancelled.add(index)
+        if index == self._index and self._task is not None:
+            self._task.stop("the call was cancelled")
+
+
+def awaited_in_asyncio(
+    loop: asyncio.AbstractEventLoop, name: str, function: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Wrap a plain function, so that a coroutine that it returns, as a lambda can, gets a task."""
+
+    @wraps(function)
+    def call(*args: Any) -> Any:
+        result = function(*args)
+        return run_in_asyncio(loop, name, lambda: result) if iscoroutine(result) else result
+
+    return call
 
 
 async def run_in_asyncio(
@@ -170,14 +205,13 @@ async def open_asyncio_task(
             "call it in the node's loop"
         )
 
-    # The loop's task factory is not used, because an eager task would start inside this Trio task.
-    task = asyncio.Task(_keep_loop_running(function, args), loop=loop)
+    task = _FunctionTask(_keep_loop_running(function, args), loop=loop)
     is_done = trio.Event()
     task.add_done_callback(lambda _task: is_done.set())
     try:
         yield task, is_done
     except BaseException:
-        task.cancel("the caller was cancelled")
+        task.stop("the caller was cancelled")
         with trio.CancelScope(shield=True):
             await is_done.wait()
 
@@ -209,11 +243,6 @@ async def _keep_loop_running(function: Callable[..., Coroutine[Any, Any, T]], ar
         raise
     except BaseException as error:
         raise Contained(error) from error
-
-
-def _track_current_task() -> None:
-    if (task := asyncio.current_task()) is not None:
-        track_coroutine(task.get_coro())
 
 
 def _is_current_loop(loop: asyncio.AbstractEventLoop) -> bool:

@@ -22,7 +22,7 @@ from typing import Any, TypeAlias
 import trio
 
 from .disposable_task import run_in_disposable_task
-from .failure import Failure
+from .failure import Failure, attach_context
 from .item_buffer import ItemBuffer
 from .running import track_coroutine
 from .shared_tasks import SharedTasks, first_step
@@ -211,5 +211,8 @@ class Submission:
         self.schedule_next()
 
     def _deliver(self, result: Any) -> None:
+        if type(result) is Failure and result.exception is not None:
+            _args, context = self._calls[self._index]
+            attach_context(result.exception, context)
         self._index += 1
         self._on_done(self._index - 1, result)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, nullcontext
 from functools import cached_property, partial
 from inspect import isasyncgenfunction, isfunction
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -22,20 +21,14 @@ from .thread_executor import ThreadExecutor
 from .thread_pool import DedicatedThread, ThreadPool
 
 if TYPE_CHECKING:
+    import asyncio
+
     from .process_pool import ProcessPool
 
-ExecutorClass: TypeAlias = Callable[
-    [Callable[..., Any], str, SharedTasks, Encoder | None], Executor
-]
+# `aio.in_asyncio` gives its wrapper this attribute: the wrapper, the function and the loop.
+IN_ASYNCIO_ATTRIBUTE = "_barnacle_in_asyncio"
 
-_WRAPPER_ATTRIBUTE = "_barnacle_wrapper"
 _IMMUTABLE_TYPES = frozenset({int, float, bool, bytes, str, Atom, type(None)})
-
-
-class _WrapperInfo(NamedTuple):
-    wrapper: Callable[..., Any]
-    function: Callable[..., Any]
-    executor_class: ExecutorClass
 
 
 class Executors:
@@ -67,6 +60,7 @@ class Executors:
         encode: Encoder | None = None,
         snapshot: bool = False,
         thread: DedicatedThread | None = None,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> Executor:
         """Return the executor for a function or a generator function.
 
@@ -77,6 +71,8 @@ class Executors:
             In threads and asyncio tasks, other code could change a result before the caller gets
             it, so there it is replaced by its encoded form.
           thread: where the function runs if it is not async. By default, it runs in any thread.
+          loop: the asyncio loop in which its async code runs. By default, that runs on Trio, unless
+            the function comes from `aio.in_asyncio`.
         """
         name = function_name(function)
         if _is_in_process(function):
@@ -85,55 +81,45 @@ class Executors:
             return ProcessExecutor(function, name, self._tasks, encode, self._processes)
 
         encode_early = self._snapshot if snapshot else encode
-        info = _find_wrapper(function)
-        if info is not None:
-            return info.executor_class(info.function, name, self._tasks, encode_early)
+        if loop is None:
+            function, loop = unwrap_in_asyncio(function)
+        runs_async = is_async(function) or isasyncgenfunction(function)
 
-        if is_async(function) or isasyncgenfunction(function):
+        if loop is not None:
+            from .asyncio_executor import AsyncioExecutor, awaited_in_asyncio
+
+            if runs_async:
+                return AsyncioExecutor(loop, function, name, self._tasks, encode_early)
+            function = awaited_in_asyncio(loop, name, function)
+
+        if runs_async:
             return TaskExecutor(function, name, self._tasks, encode)
-
         return ThreadExecutor(function, name, self._tasks, encode_early, self.threads, thread)
 
 
-def register_wrapper(
-    wrapper: Callable[..., Any], function: Callable[..., Any], executor_class: ExecutorClass
-) -> None:
-    """Mark ``wrapper`` as a stand-in for ``function``.
-
-    When `Executors.create` is given ``wrapper``, it returns an ``executor_class`` for ``function``.
-    """
-    setattr(wrapper, _WRAPPER_ATTRIBUTE, _WrapperInfo(wrapper, function, executor_class))
+def register_wrapper(wrapper: Any, function: Any, executor_class: partial[Any]) -> None:
+    """Mark ``wrapper`` as a stand-in for ``function``."""
+    setattr(wrapper, IN_ASYNCIO_ATTRIBUTE, (wrapper, function, executor_class.args[0]))
 
 
-def decorate(
-    function: Callable[..., Any], decorator: Callable[[Callable[..., Any]], Callable[..., Any]]
-) -> Callable[..., Any]:
-    """Apply a decorator, so that the result runs in the same kind of executor as ``function``."""
-    info = _find_wrapper(function)
-    if info is None:
-        return decorator(function)
-
-    decorated = decorator(info.function)
-    register_wrapper(decorated, decorated, info.executor_class)
-    return decorated
+def unwrap_in_asyncio(function: Any) -> tuple[Any, asyncio.AbstractEventLoop | None]:
+    """Undo `aio.in_asyncio`: return the function, and its loop if it had that wrapper."""
+    if type(function) is partial:
+        inner, loop = unwrap_in_asyncio(function.func)
+        if loop is not None:
+            return partial(inner, *function.args, **function.keywords), loop
+    elif isfunction(function) and IN_ASYNCIO_ATTRIBUTE in vars(function):
+        wrapper, inner, loop = vars(function)[IN_ASYNCIO_ATTRIBUTE]
+        # `functools.wraps` copies the attribute to user decorators, which must not be bypassed.
+        if wrapper is function:
+            return inner, loop
+    return function, None
 
 
 def _is_in_process(function: Any) -> bool:
     """Return whether a function comes from `in_process`, without loading that feature."""
     module = sys.modules.get(f"{__package__}.process_executor")
     return isinstance(function, getattr(module, "InProcess", ()))
-
-
-def _find_wrapper(function: Any) -> _WrapperInfo | None:
-    if type(function) is partial:
-        info = _find_wrapper(function.func)
-        if info is None:
-            return None
-        return info._replace(function=partial(info.function, *function.args, **function.keywords))
-
-    info = vars(function).get(_WRAPPER_ATTRIBUTE) if isfunction(function) else None
-    # `functools.wraps` copies the attribute to the user's decorators, which must not be bypassed.
-    return info if info is not None and info.wrapper is function else None
 
 
 def _snapshot(limits: Limits, result: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import linecache
 import traceback
+from contextvars import Context
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -34,6 +35,7 @@ _NOTE = Atom("note")
 
 _OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._remote.", "barnacle_trio._util.")
 _FAILURE_ATTRIBUTE = "_barnacle_failure"  # Of an exception that stands for a remote one.
+_CONTEXT_ATTRIBUTE = "_barnacle_context"  # Of an exception on its way to the log.
 
 
 class Frame(NamedTuple):
@@ -244,6 +246,17 @@ def attached_failure(error: BaseException) -> Failure | None:
     """Return the remote failure for which an exception stands; see `Failure.attach_to`."""
     failure: Failure | None = vars(error).get(_FAILURE_ATTRIBUTE)
     return failure
+
+
+def attach_context(error: BaseException, context: Context) -> None:
+    """Record the context in which an exception is to be logged, unless it has one already."""
+    vars(error).setdefault(_CONTEXT_ATTRIBUTE, context)
+
+
+def take_context(error: BaseException, default: Context) -> Context:
+    """Remove and return what `attach_context` has recorded, or else return ``default``."""
+    context: Context = vars(error).pop(_CONTEXT_ATTRIBUTE, default)
+    return context
 
 
 def sole_exception(error: BaseException) -> BaseException:

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import pickle  # noqa: TID251 - only for this program and its own processes
 from collections.abc import Callable
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
 
-from .failure import Failure, Frame, extract_frames
+from .failure import Failure, Frame, extract_frames, take_context
 from .rebuilding import builtin_fields, create_exception
 
 _MAX_COPIED_EXCEPTIONS = 100  # Of the causes and contexts of one exception.
@@ -58,6 +59,9 @@ class PickledFailure:
     def capture(error: BaseException) -> PickledFailure:
         """Capture an exception in a worker process."""
         failure = Failure.capture(error)
+        if failure.exception is not None:  # It has no wrapper, such as `DeclaredError`.
+            error = failure.exception
+        take_context(error, copy_context())
         try:
             exception = dumps(_ExceptionCopy(error, set()))
         except Exception:

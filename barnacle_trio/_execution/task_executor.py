@@ -1,13 +1,11 @@
-"""Runs async functions in Trio tasks."""
+"""Runs async functions in Trio tasks, and copies the items of async generators."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from time import perf_counter
 from typing import Any
-
-import trio
 
 from .containment import call_contained
 from .executor import Encoder, Executor
@@ -44,11 +42,19 @@ async def _call_and_encode(function: Callable[..., Any], encode: Encoder, *args:
     return result if type(result) is Failure else encode(result)
 
 
-async def copy_async_items(iterable: AsyncIterable[Any], buffer: ItemBuffer) -> None:
-    """Put the items of an async iterable into a buffer, and close the iterable afterwards."""
+async def copy_async_items(
+    iterable: AsyncIterable[Any],
+    buffer: ItemBuffer,
+    pause: Callable[[ItemBuffer], Awaitable[None]] = ItemBuffer.wait_for_space,
+) -> None:
+    """Put the items of an async iterable into a buffer, and close the iterable afterwards.
+
+    ``pause`` lets other tasks run, and waits for space. With its own ``pause``, asyncio can use
+    this function too.
+    """
     iterator = aiter(iterable)
     try:
-        copying = _copy(iterator, buffer)
+        copying = _copy(iterator, buffer, pause)
         track_coroutine(copying)
         await copying
     finally:
@@ -59,7 +65,9 @@ async def copy_async_items(iterable: AsyncIterable[Any], buffer: ItemBuffer) -> 
             await closing  # noqa: ASYNC102 - clean-up is cancelled like any user code
 
 
-async def _copy(iterator: AsyncIterator[Any], buffer: ItemBuffer) -> None:
+async def _copy(
+    iterator: AsyncIterator[Any], buffer: ItemBuffer, pause: Callable[[ItemBuffer], Awaitable[None]]
+) -> None:
     encode = buffer.encode
     put = buffer.put
     time_slice_deadline = 0.0  # The first item is sent before the second one is made.
@@ -72,13 +80,15 @@ async def _copy(iterator: AsyncIterator[Any], buffer: ItemBuffer) -> None:
 
         while put(encode(item)) or perf_counter() > time_slice_deadline:
             try:
-                await buffer.wait_for_space()
-            except trio.Cancelled as cancelled:  # noqa: ASYNC103 - thrown into the generator
+                await pause(buffer)
+            except GeneratorExit:
+                raise
+            except BaseException as cancelled:  # noqa: ASYNC103 - thrown into the generator
                 if buffer.is_closed or not hasattr(iterator, "athrow"):
                     raise
 
-                # The generator may have yielded inside a cancel scope, such as a time limit around
-                # its loop. Only the generator can catch the cancellation of that scope.
+                # The generator may have yielded inside a cancel scope or an `asyncio.timeout`, such
+                # as a time limit around its loop. Only the generator can catch that cancellation.
                 try:
                     item = await iterator.athrow(cancelled)  # noqa: ASYNC102 - see above
                 except StopAsyncIteration:

@@ -5,6 +5,7 @@ Every node imports this module, so `multiprocessing` is imported only where a wo
 
 from __future__ import annotations
 
+import io
 import logging
 import os
 import signal
@@ -61,6 +62,9 @@ def initialize(
     import multiprocessing
 
     multiprocessing.current_process().daemon = False  # A daemon may not start processes.
+
+    if isinstance(sys.stdout, io.TextIOWrapper):  # The process may be killed at any moment.
+        sys.stdout.reconfigure(line_buffering=True)
 
     keep_pipes_from_children()
     threading.Thread(target=_exit_with_program, daemon=True).start()

@@ -6,16 +6,19 @@ each call are in `invocation`.
 
 from __future__ import annotations
 
+import dis
 import inspect
 import logging
 import pickle  # noqa: TID251 - only for this program and its own processes
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from functools import lru_cache
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._execution.executors import decorate
+from barnacle_trio._execution.executors import unwrap_in_asyncio
 from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.process_executor import InProcess, in_process
 from barnacle_trio._platform.processes import usable_cores
@@ -31,15 +34,19 @@ from .function import (
     is_wrapper,
     serve_options_of,
 )
+from .invocation import Around, Invoker
 from .invocation import Handler as Handler
-from .invocation import Invoker
 from .signature import returns_async_iterator, yields
+
+if TYPE_CHECKING:
+    import asyncio
 
 logger = logging.getLogger("barnacle_trio.node")
 
 DEFAULT_ASYNC_CONCURRENCY = 100
 
 _ASYNC_LIBRARIES = frozenset({"asyncio", "trio", "anyio", "uvloop"})
+_LOOP_STARTERS = frozenset({"run", "Runner", "from_thread"})  # What these libraries call them.
 
 Adapter = Callable[[Handler], Handler]
 
@@ -48,24 +55,27 @@ class Served(NamedTuple):
     """A function that is ready to be served. If ``batch`` is over 1, ``handler`` takes lists."""
 
     definition: Definition
-    handler: Handler
+    handler: Handler  # An `InProcess` if it runs in worker processes.
+    loop: asyncio.AbstractEventLoop | None  # Where its async code runs, if not on Trio.
     max_concurrent: int
     batch: int
 
 
 def prepare(
-    function: RemoteFunction[..., Any], node: str, limits: Limits, adapt: Adapter | None
+    function: RemoteFunction[..., Any],
+    node: str,
+    limits: Limits,
+    loop: asyncio.AbstractEventLoop | None,
+    around: Around | None,
 ) -> Served:
-    """Create the handler with which ``node`` serves a function.
-
-    ``adapt`` is applied to the handler, which is an `InProcess` if it runs in worker processes.
+    """Create the handler with which ``node`` serves a function; see `FunctionServer.serve`.
 
     Raises:
       ConfigurationError: the implementation does not fit the definition.
     """
     definition = definition_of(function, "serve")
-    implementation = function.implementation
-    needs_process = definition.in_process
+    implementation, own_loop = unwrap_in_asyncio(function.implementation)
+    needs_process = bool(serve_options_of(function).in_process)
     if isinstance(implementation, InProcess):
         needs_process = True
         implementation = implementation.function
@@ -85,18 +95,20 @@ def prepare(
     options = _check_wrapper(definition, serve_options_of(function), needs_process)
     handler: Handler
     if needs_process:
-        handler = in_process(_ProcessHandler(definition, implementation, options, node, limits))
+        handler = in_process(
+            _ProcessHandler(definition, implementation, options, node, limits, around)
+        )
         default = usable_cores()
     else:
-        handler = decorate(
-            implementation, partial(_create_handler, definition, options, node, limits)
-        )
+        invoker = Invoker(definition, implementation, options, node, limits)
+        handler = invoker.create_handler(is_async=runs_async, around=around)
         # Only calls that wait can form a batch, and with 100 slots hardly any would.
         default = DEFAULT_ASYNC_CONCURRENCY if runs_async and options.batch is None else 1
 
     return Served(
         definition,
-        handler if adapt is None else adapt(handler),
+        handler,
+        loop or own_loop,
         max_concurrent=options.max_concurrent or definition.max_concurrent or default,
         batch=options.batch or 1,
     )
@@ -130,17 +142,6 @@ def _check_wrapper(
     return options
 
 
-def _create_handler(
-    definition: Definition,
-    options: ServeOptions,
-    node: str,
-    limits: Limits,
-    function: Callable[..., Any],
-) -> Handler:
-    invoker = Invoker(definition, function, options, node, limits)
-    return invoker.create_handler(is_async=_is_async(definition, function))
-
-
 def _is_async(definition: Definition, function: Callable[..., Any]) -> bool:
     """Return whether a function is async, even behind a decorator whose wrapper is not."""
     wrapped = inspect.unwrap(function, stop=_starts_event_loop)
@@ -164,12 +165,26 @@ def _starts_event_loop(wrapper: Callable[..., Any]) -> bool:
     names = set() if code is None else {*code.co_names, *code.co_freevars}
     if names & {"get_running_loop", "is_running"}:  # It adapts to a running loop by itself.
         return False
-    if "run" not in names:
-        return bool(names & {"run_until_complete", "async_to_sync"})
+    if names & {"run_until_complete", "async_to_sync"}:
+        return True
+    if code is None or "run" not in names:
+        return False
 
-    imported_run = getattr(wrapper, "__globals__", {}).get("run")
-    names.add(getattr(imported_run, "__module__", "").partition(".")[0])
-    return bool(names & _ASYNC_LIBRARIES)
+    # Other objects have a `run` too, so its owner decides: the operand of the instruction before.
+    operands = [str(instruction.argval) for instruction in dis.get_instructions(code)]
+    owners = {owner for owner, operand in pairwise(operands) if operand in _LOOP_STARTERS}
+    values = dict(wrapper.__globals__)
+    with suppress(ValueError):  # A variable of the closure has no value yet.
+        values |= inspect.getclosurevars(wrapper).nonlocals
+
+    candidates = owners | (names & _LOOP_STARTERS)
+    return any(_library(values.get(name), name) in _ASYNC_LIBRARIES for name in candidates)
+
+
+def _library(value: object, default: str) -> str:
+    """Return the package that a module, function or object comes from."""
+    module = value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", default)
+    return str(module).partition(".")[0]
 
 
 class _ProcessHandler:
@@ -186,18 +201,20 @@ class _ProcessHandler:
         options: ServeOptions,
         node: str,
         limits: Limits,
+        around: Around | None,
     ) -> None:
         self.__qualname__ = definition.label
         implementation = None if function is definition.function else function
         has_wrapper = options.wrapper is not None
         try:
             self._pickled = pickle.dumps(
-                (definition, implementation, options.batch, has_wrapper, str(node), limits)
+                (definition, implementation, options.batch, has_wrapper, str(node), limits, around)
             )
         except Exception as error:
             raise ConfigurationError(
                 f"{definition.label}() has in_process=True, but another process cannot load it "
-                f"({error}): define it with `def` at the top level of a module"
+                f"({error}): define it with `def` at the top level of a module. For a fake in a "
+                "test, use implement(fake, in_process=False)"
             ) from error
 
     def __repr__(self) -> str:
@@ -214,21 +231,29 @@ class _ProcessHandler:
 def _load_handler(pickled: bytes) -> Handler:
     """Create a handler in a worker process, once for all its calls."""
     parts = pickle.loads(pickled)  # noqa: S301 - from the parent
-    definition, implementation, batch, has_wrapper, node, limits = parts
+    definition, implementation, batch, has_wrapper, node, limits, around = parts
     function = definition.function if implementation is None else implementation
     options = ServeOptions(batch, wrapper=definition.find_in_module() if has_wrapper else None)
 
-    handler = _create_handler(definition, options, node, limits, function)
+    invoker = Invoker(definition, function, options, node, limits)
+    handler = invoker.create_handler(is_async=False, around=around)
     if definition.signature.is_stream:
         return handler
     if (batch or 1) > 1:
-        return lambda requests: [_encode_outcome(outcome, limits) for outcome in handler(requests)]
+        return lambda requests: _encode_outcomes(handler(requests), limits)
     return lambda request: _encode(handler(request), limits)
 
 
 def _encode(term: Any, limits: Limits) -> Encoded:
     # A term can refer to memory, such as that of an array, in a way that cannot be pickled.
     return Encoded(bytes(encode_bare(term, limits=limits)))
+
+
+def _encode_outcomes(outcomes: list[Any], limits: Limits) -> list[Encoded | PickledFailure]:
+    # An exception that several calls share stays one object, so that it is logged once.
+    distinct = {id(outcome): outcome for outcome in outcomes}
+    encoded = {key: _encode_outcome(outcome, limits) for key, outcome in distinct.items()}
+    return [encoded[id(outcome)] for outcome in outcomes]
 
 
 def _encode_outcome(outcome: Any, limits: Limits) -> Encoded | PickledFailure:

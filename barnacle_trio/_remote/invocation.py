@@ -8,18 +8,23 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager
+from contextvars import copy_context
 from typing import Any, Self
 
 import trio
 
 from barnacle_trio._conversion.api import ConversionError, within_limits
+from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
+from barnacle_trio._util.asyncio_advice import add_asyncio_advice
 from barnacle_trio.etf import Limits
 from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
 
 Handler = Callable[[Any], Any]
+Around = Callable[[], AbstractContextManager[object]]
 
 
 class Invoker:
@@ -42,7 +47,7 @@ class Invoker:
         self.function = function if options.wrapper is None else options.wrapper
         self.batch = options.batch if options.wrapper is None else None  # It takes single calls.
 
-    def create_handler(self, *, is_async: bool) -> Handler:
+    def create_handler(self, *, is_async: bool, around: Around | None) -> Handler:
         """Return a handler of the same kind as the function, so that it gets the right executor."""
         if self.signature.is_stream:
             create = _async_stream_handler if is_async else _stream_handler
@@ -52,6 +57,8 @@ class Invoker:
             create = _async_call_handler if is_async else _call_handler
 
         handler = create(self)
+        if around is not None and not is_async:
+            handler = _enclose(handler, around, is_stream=self.signature.is_stream)
         handler.__qualname__ = self.name  # For logs.
         return handler
 
@@ -85,7 +92,23 @@ class Invoker:
             )
             advice.__suppress_context__ = True
             return advice.with_traceback(error.__traceback__)
-        return self.definition.exceptions.declare(error)
+
+        declared = self.definition.exceptions.declare(error)
+        if declared is error and trio.lowlevel.in_trio_task():
+            add_asyncio_advice(error, is_remote_function=True)
+        return declared
+
+
+def _enclose(handler: Handler, around: Around, *, is_stream: bool) -> Handler:
+    def call(request: Any) -> Any:
+        with around():
+            return handler(request)
+
+    def stream(request: Any) -> Iterator[Any]:
+        with around():
+            yield from handler(request)
+
+    return stream if is_stream else call
 
 
 def _is_placeholder(error: Exception, function: Callable[..., Any]) -> bool:
@@ -138,10 +161,12 @@ class _Call:
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        deactivate_span(self._token)
         if error is None:
+            deactivate_span(self._token)
             return
 
+        attach_context(error, copy_context())
+        deactivate_span(self._token)
         end_span(self.span, error)
         # A `ConversionError` is a `ValueError`, but must not pass for one that the function raised.
         if not self._conversion_failed:
@@ -239,9 +264,15 @@ class _Batch:
 
     def _end(self, index: int, outcome: Any, error: BaseException | None = None) -> None:
         self._outcomes[index] = outcome
-        end_span(self._unfinished.pop(index), error)
+        span = self._unfinished.pop(index)
+        if error is not None:  # It is logged with the span of its own call.
+            context = copy_context()
+            context.run(activate_span, span)
+            attach_context(error, context)
+        end_span(span, error)
 
     def _end_all(self, outcome: BaseException, error: BaseException) -> None:
+        attach_context(error, copy_context())
         for index in list(self._unfinished):
             self._end(index, outcome, error)
 
@@ -250,9 +281,9 @@ class _Batch:
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
-        deactivate_span(self._token)
         if error is not None:
             self._end_all(self._invoker.translate(error), error)
+        deactivate_span(self._token)
         return isinstance(error, Exception)
 
 
@@ -320,7 +351,9 @@ def _async_stream_handler(invoker: Invoker) -> Handler:
                     term = call.dump(await next_item)
                     try:
                         yield term  # noqa: ASYNC119 - see above
-                    except trio.Cancelled as cancelled:  # noqa: ASYNC103 - it is passed on
+                    except GeneratorExit:
+                        raise
+                    except BaseException as cancelled:  # noqa: ASYNC103 - it is passed on
                         # The generator may have yielded inside the scope that was cancelled.
                         if not hasattr(items, "athrow"):
                             raise

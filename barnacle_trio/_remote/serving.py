@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
 from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._execution.executors import IN_ASYNCIO_ATTRIBUTE
 from barnacle_trio._execution.thread_pool import DedicatedThread
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import payload_limits
@@ -23,9 +24,13 @@ from .caller import Caller
 from .function import CallOptions, Definition, RemoteFunction
 from .handler import Adapter, Served, prepare
 from .host import Host
+from .invocation import Around
 from .protocol import ERPC_MODULE, STREAM_JOB_PREFIX
 from .stream_server import QueuedStreamServer
 from .workers import announce_drain
+
+if TYPE_CHECKING:
+    import asyncio
 
 
 class FunctionServer:
@@ -46,15 +51,33 @@ class FunctionServer:
         functions: Sequence[RemoteFunction[..., Any]],
         adapt: Adapter | None = None,
         *,
+        loop: asyncio.AbstractEventLoop | None = None,
+        around: Around | None = None,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve functions until cancelled or closed. See `prepare` for ``adapt``."""
+        """Serve functions until cancelled or closed.
+
+        Args:
+          functions: what to serve.
+          adapt: applied to each handler.
+          loop: the asyncio loop in which async functions run, instead of Trio.
+          around: returns a context manager that encloses each call or stream of a plain function,
+            in its thread or worker process. It must be picklable.
+          task_status: started once all functions are served.
+        """
         self._host.check_open()
         if not functions:
             raise ConfigurationError("serve() expects at least one function")
 
         limits = payload_limits(self._host.processes.signals.limits)
-        prepared = [prepare(function, self._host.name, limits, adapt) for function in functions]
+        node = self._host.name
+        prepared = [prepare(function, node, limits, loop, around) for function in functions]
+        if adapt is not None:
+            prepared = [served._replace(handler=adapt(served.handler)) for served in prepared]
+        for served in prepared:
+            if served.loop is not None:
+                mark = (served.handler, served.handler, served.loop)
+                setattr(served.handler, IN_ASYNCIO_ATTRIBUTE, mark)
         names = [served.definition.name for served in prepared]
         for name in names:
             if name in self._names or names.count(name) > 1:
@@ -117,7 +140,7 @@ class FunctionServer:
         definition = served.definition
         slots = served.max_concurrent
         name = definition.wire_name
-        executor = host.executors.create(served.handler, thread=thread)
+        executor = host.executors.create(served.handler, thread=thread, loop=served.loop)
         on_this_node = CallOptions(node=host.name)
 
         async def submit(request: Any) -> Job:
@@ -154,7 +177,7 @@ class FunctionServer:
         self, definition: Definition, options: WorkerOptions, *, task_status: trio.TaskStatus[Pid]
     ) -> None:
         host = self._host
-        with self._caller.statistics.serving(definition, options.slots) as observer:
+        with self._caller.statistics.serving(definition, options.slots, options.batch) as observer:
             await serve_worker(
                 options._replace(observer=observer),
                 processes=host.processes,

@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from barnacle_trio._execution.executor import Executor
+from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.running import RunningCall, current_call
 from barnacle_trio._jobs.slots import current_job
 from barnacle_trio._streams.protocol import (
@@ -92,6 +93,9 @@ class QueuedStreamServer(StreamServer):
             self._free_slots += 1
             self._calls.pop(ref, None)
         return stream.failure or DONE
+
+    def _log_failure(self, failure: Failure) -> None:
+        self._failures.report(failure)  # Only what is listed in ``raises`` is deliberate here.
 
     def _check_job(self, reader: Pid) -> Any:
         """Return the reason to refuse a job, if there is one."""

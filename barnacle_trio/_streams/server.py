@@ -17,12 +17,13 @@ import trio
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.item_buffer import ItemBuffer
 from barnacle_trio._execution.process_executor import InProcess
 from barnacle_trio._execution.shared_tasks import SharedTasks, start_eagerly
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import callable_problem
-from barnacle_trio._util.logs import CrashDeduplicator, RateLimitedLogger
+from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.task_context import detach_decimal_context
 from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.mailbox import Process
@@ -151,7 +152,7 @@ class StreamServer:
         self._streams: dict[Reference, Stream] = {}  # By the reference that the reader chose.
         self._refs_by_monitor: dict[Reference, Reference] = {}
         self._last_count_request_at = -math.inf
-        self._logged_errors = CrashDeduplicator()
+        self._failures = FailureLog(name, "stream")
         self._log = RateLimitedLogger(logger)
         nursery.start_soon(self._leave_group_on_drain)
 
@@ -326,10 +327,10 @@ class StreamServer:
             self._log_failure(stream.failure)
 
     def _log_failure(self, failure: Failure) -> None:
-        error = failure.take_exception()
-        is_deliberate = failure.erlang is not None or failure.raised is not None
-        if not is_deliberate and error is not None and self._logged_errors.is_new(error):
-            logger.warning("[%s] a stream failed", self._label, exc_info=error)
+        if failure.erlang is None:
+            self._failures.report(failure)
+        else:  # The function has chosen the reason that its reader gets.
+            failure.take_exception()
 
     async def _send_items(self, ref: Reference, reader: Pid) -> Any:
         """Send items to a reader, and return the reply to its pending gen_server call.

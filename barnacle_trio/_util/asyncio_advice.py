@@ -1,17 +1,17 @@
-"""Explains the errors of asyncio code that was run on Trio because `aio.in_asyncio` is missing."""
+"""Explains the errors of asyncio code that was run on Trio by mistake."""
 
 from __future__ import annotations
 
 import sys
 from traceback import walk_tb
 
-ADVICE = (
-    "this function ran on Trio, but it needs asyncio: pass aio.in_asyncio(function) instead of "
-    "the function"
-)
+_DIAGNOSIS = "this function ran on Trio, but it needs asyncio"
+_USE_WRAPPER = "pass aio.in_asyncio(function) instead of the function"
+_USE_ASYNCIO = "start the worker with `barnacle serve --loop asyncio`, or with aio.open_node()"
 
 # What Trio says if a task awaits an asyncio future, and aiohttp if there is no asyncio task.
 _MESSAGES = ("unrecognized yield message", "should be used inside a task")
+_NO_LOOP_MESSAGE = "no running event loop"
 # Without a current asyncio task, these modules raise various errors of the following types.
 _ASYNCIO_MODULES = ("asyncio.", "anyio._backends._asyncio")
 _ERROR_TYPES = (RuntimeError, TypeError, AssertionError, AttributeError)
@@ -32,27 +32,33 @@ def is_in_asyncio_loop() -> bool:
         return False
 
 
-def add_asyncio_advice(error: BaseException) -> None:
-    """Put `ADVICE` in front of an error's message, if asyncio code raised it in a Trio task.
+def add_asyncio_advice(error: BaseException, *, is_remote_function: bool = False) -> None:
+    """Put advice in front of an error's message, if asyncio code raised it in a Trio task.
 
-    A note would not do, because remote callers get only the type and the message.
+    In a program without an asyncio loop, there is advice only for a remote function. A note would
+    not do, because remote callers get only the type and the message.
     """
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
-            add_asyncio_advice(member)
-    elif type(error) in _ERROR_TYPES and is_in_asyncio_loop() and _needed_asyncio(error):
-        error.args = (f"{ADVICE} ({error})",)
+            add_asyncio_advice(member, is_remote_function=is_remote_function)
+    elif type(error) not in _ERROR_TYPES:
+        return
+    elif is_in_asyncio_loop():
+        if _needed_asyncio(error, _MESSAGES):
+            error.args = (f"{_DIAGNOSIS}: {_USE_WRAPPER} ({error})",)
+    elif is_remote_function and _needed_asyncio(error, (*_MESSAGES, _NO_LOOP_MESSAGE)):
+        error.args = (f"{_DIAGNOSIS}: {_USE_ASYNCIO} ({error})",)
 
 
-def _needed_asyncio(error: BaseException) -> bool:
+def _needed_asyncio(error: BaseException, messages: tuple[str, ...]) -> bool:
     message = error.args[0] if error.args else ""
-    if not isinstance(message, str) or message.startswith(ADVICE):
+    if not isinstance(message, str) or message.startswith(_DIAGNOSIS):
         return False
 
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)]
     if _TASK_RUNNERS.intersection(modules):
         return False
 
-    return any(text in message for text in _MESSAGES) or any(
+    return any(text in message for text in messages) or any(
         module.startswith(_ASYNCIO_MODULES) for module in modules
     )

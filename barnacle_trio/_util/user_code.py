@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import traceback
 from contextvars import ContextVar
 from types import TracebackType
 
 import trio
+
+from barnacle_trio._errors import printable
 
 logger = logging.getLogger("barnacle_trio.barnacle")
 
@@ -60,6 +63,30 @@ class log_cleanup_errors:
 def log_cleanup_error(what: str, error: BaseException) -> None:
     """Log an exception that no caller gets, because the caller was cancelled."""
     logger.warning("%s raised an exception during cancellation", what, exc_info=error)
+
+
+def escape_traceback(record: logging.LogRecord) -> bool:
+    """A log filter that keeps the message of an exception from forging lines or terminal codes.
+
+    Such a message often quotes a peer's data. The record keeps its exception, for error trackers.
+    """
+    if record.exc_info and record.exc_info[1] is not None:
+        parts = traceback.format_exception(record.exc_info[1])
+        escaped = list(map(_escape_part, parts))
+        if escaped != parts:  # Otherwise, it is left to the user's formatter.
+            record.exc_text = "".join(escaped).removesuffix("\n")
+    return True
+
+
+def _escape_part(part: str) -> str:
+    """Escape a frame or a message of a traceback, and indent all its lines but the first."""
+    first, *rest = map(printable, part.split("\n"))
+    if first:  # The sentence between two chained exceptions starts with an empty line.
+        rest = [f"    {line}" if line[:1].strip() else line for line in rest]
+    return "\n".join([first, *rest])
+
+
+logger.addFilter(escape_traceback)
 
 
 class Contained(Exception):

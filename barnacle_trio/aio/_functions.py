@@ -12,20 +12,13 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import trio
 
-from barnacle_trio._execution.asyncio_executor import (
-    AsyncioExecutor,
-    get_result,
-    open_asyncio_task,
-    run_in_asyncio,
-)
-from barnacle_trio._execution.executors import register_wrapper
+from barnacle_trio._execution.asyncio_executor import get_result, open_asyncio_task, run_in_asyncio
+from barnacle_trio._execution.executors import IN_ASYNCIO_ATTRIBUTE
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._util.callables import function_name
 
 _P = ParamSpec("_P")
 T = TypeVar("T")
-
-_MARK = "_runs_on_asyncio"
 
 
 @overload
@@ -61,8 +54,7 @@ def in_asyncio(function: Any) -> Any:
         wrapper = _wrap_function(function, loop)
 
     # A node that is given the wrapper itself bypasses it, and runs the function directly.
-    register_wrapper(wrapper, function, partial(AsyncioExecutor, loop))
-    setattr(wrapper, _MARK, True)
+    setattr(wrapper, IN_ASYNCIO_ATTRIBUTE, (wrapper, function, loop))
     return wrapper
 
 
@@ -70,7 +62,7 @@ def runs_on_asyncio(function: object) -> bool:
     """Return whether a function comes from `in_asyncio`, or is a `partial` of such a function."""
     if isinstance(function, partial):
         return runs_on_asyncio(function.func)
-    return hasattr(function, _MARK)
+    return hasattr(function, IN_ASYNCIO_ATTRIBUTE)
 
 
 def _wrap_methods(handler: object) -> SimpleNamespace:
