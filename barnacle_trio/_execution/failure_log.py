@@ -16,7 +16,8 @@ from .failure import Failure, take_context
 logger = logging.getLogger("barnacle_trio.messages")
 logger.addFilter(escape_traceback)
 
-# This many errors of one function and kind are logged in an interval. Above that rate, one is.
+# This many errors of one remote function and kind are logged in an interval. Above that rate,
+# one is.
 MAX_ERRORS_PER_INTERVAL = 10
 INTERVAL_SECONDS = 60.0
 
@@ -27,12 +28,16 @@ class FailureLog:
     Args:
       name: the name under which the function is served.
       unit: what a call of it is called, such as "job".
+      is_remote_function: other functions have no ``raises``, so their exceptions may be ordinary
+        outcomes. They get one warning per interval for each kind.
     """
 
-    def __init__(self, name: str, unit: str) -> None:
+    def __init__(self, name: str, unit: str, *, is_remote_function: bool) -> None:
         self._name = printable(name)
         self._unit = unit
-        self._limiter = LogLimiter(INTERVAL_SECONDS, burst=MAX_ERRORS_PER_INTERVAL - 1)
+        self._log = logger.error if is_remote_function else logger.warning
+        burst = MAX_ERRORS_PER_INTERVAL - 1 if is_remote_function else 0
+        self._limiter = LogLimiter(INTERVAL_SECONDS, burst=burst)
         self._context = copy_context()  # For what belongs to no call.
         self._has_timer = False
 
@@ -51,7 +56,7 @@ class FailureLog:
         passed = self._limiter.record(kind, trio.current_time())
         if passed is not None:
             message = f"[%s] a {self._unit} failed%s"
-            context.copy().run(logger.error, message, self._name, passed.note, exc_info=error)
+            context.copy().run(self._log, message, self._name, passed.note, exc_info=error)
         elif not self._has_timer:
             self._has_timer = True
             trio.lowlevel.spawn_system_task(self._log_counts_later, context=self._context.copy())
@@ -63,7 +68,7 @@ class FailureLog:
             self._has_timer = False
             counts: dict[Any, int] = self._limiter.take_left_out()
             for kind, count in counts.items():
-                logger.error(
+                self._log(
                     "[%s] %d more %s(s) failed with %s, and were not logged",
                     self._name,
                     count,

@@ -8,6 +8,7 @@ import pickle  # noqa: TID251 - only the records of this program's processes are
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
+from contextvars import copy_context
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 
@@ -16,6 +17,7 @@ import trio
 from barnacle_trio._errors import NodeCrashed
 from barnacle_trio._platform.sockets import UNIX_FAMILY
 from barnacle_trio._util.background import open_background
+from barnacle_trio._util.propagation import set_values
 from . import worker_main
 from .worker_main import LogAddress
 
@@ -158,7 +160,9 @@ def _handle_record(pickled: bytearray) -> str | None:
 
         target = logging.getLogger(record.name)
         if target.isEnabledFor(record.levelno):
-            target.handle(record)
+            context = copy_context()
+            context.run(set_values, vars(record).pop(worker_main.VALUES_ATTRIBUTE))
+            context.run(target.handle, record)
     except Exception as error:  # A filter has failed, or an object in ``extra``.
         logger.debug("a log record of a worker process was lost: %r", error)
     return None

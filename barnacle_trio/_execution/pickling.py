@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import pickle  # noqa: TID251 - only for this program and its own processes
 from collections.abc import Callable
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
 
-from .failure import Failure, Frame, extract_frames, take_context
+from barnacle_trio._util.propagation import current_values, set_values
+from .failure import Failure, Frame, attach_context, extract_frames, take_context
 from .rebuilding import builtin_fields, create_exception
 
 _MAX_COPIED_EXCEPTIONS = 100  # Of the causes and contexts of one exception.
@@ -54,6 +55,7 @@ class PickledFailure:
     failure: Failure
     erlang: bytes | None
     exception: bytes | None
+    values: dict[str, str]  # Of `propagate_context`, where the exception was raised.
 
     @staticmethod
     def capture(error: BaseException) -> PickledFailure:
@@ -61,7 +63,7 @@ class PickledFailure:
         failure = Failure.capture(error)
         if failure.exception is not None:  # It has no wrapper, such as `DeclaredError`.
             error = failure.exception
-        take_context(error, copy_context())
+        context = take_context(error, Context())  # Only a remote function attaches one.
         try:
             exception = dumps(_ExceptionCopy(error, set()))
         except Exception:
@@ -72,13 +74,18 @@ class PickledFailure:
         except Exception:
             erlang = None
 
-        return PickledFailure(replace(failure, erlang=None, exception=None), erlang, exception)
+        plain_data = replace(failure, erlang=None, exception=None)
+        return PickledFailure(plain_data, erlang, exception, context.run(current_values))
 
     def unpickle(self) -> Failure:
         """Rebuild the `Failure` in the parent process, with a copy of its exception if possible."""
         exception = _loads_or_none(self.exception)
         if exception is None:
             exception = _with_frames(RuntimeError(str(self.failure)), self.failure.frames)
+        if self.values:
+            context = copy_context()
+            context.run(set_values, self.values)
+            attach_context(exception, context)
         return replace(self.failure, erlang=_loads_or_none(self.erlang), exception=exception)
 
 

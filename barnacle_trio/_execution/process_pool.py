@@ -9,6 +9,7 @@ import signal
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -90,7 +91,8 @@ class ProcessPool:
     """
 
     def __init__(self, start_soon: Callable[..., object]) -> None:
-        self._start_soon = start_soon
+        # Log records are handled in these tasks, so they must not inherit a call's context.
+        self._start_soon = partial(copy_context().run, start_soon)
         self._idle: list[WorkerProcess] = []
         self._waiters: OrderedDict[trio.lowlevel.Task, None] = OrderedDict()
         self._starting = 0  # At least as many processes are starting as there are waiters.

@@ -25,6 +25,7 @@ from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from barnacle_trio._platform.processes import after_fork_in_child, keep_pipes_from_children
+from barnacle_trio._util.propagation import current_values
 from barnacle_trio._util.task_context import detach_decimal_context
 from .django_advice import add_django_advice
 from .item_buffer import ITEM_OVERHEAD_BYTES, MAX_BUFFER_BYTES, check_yields_items
@@ -34,6 +35,8 @@ from .pickling import PickledFailure, dumps, picklable_or_repr
 # The logger name of special log records, which tell the parent process which module a worker is
 # importing. An empty message means that the import has ended.
 IMPORT_RECORD = "barnacle_trio imports"
+# The attribute of a forwarded log record that holds the values of `propagate_context`.
+VALUES_ATTRIBUTE = "_barnacle_values"
 # Seconds for which a request for stream items waits if there are none. It is short, because the
 # parent process can stop a stream only between requests.
 ITEM_POLL_TIMEOUT = 0.25
@@ -141,6 +144,7 @@ class _ForwardingHandler(SocketHandler):
         return sock
 
     def makePickle(self, record: logging.LogRecord) -> bytes:
+        setattr(record, VALUES_ATTRIBUTE, current_values())
         try:
             return super().makePickle(record)
         except Exception:  # An object in ``extra`` cannot be pickled.

@@ -23,6 +23,7 @@ from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.process_executor import InProcess, in_process
 from barnacle_trio._platform.processes import usable_cores
 from barnacle_trio._util.callables import function_name, is_async
+from barnacle_trio._util.propagation import Registrations
 from barnacle_trio.etf import Limits
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
@@ -206,10 +207,9 @@ class _ProcessHandler:
         self.__qualname__ = definition.label
         implementation = None if function is definition.function else function
         has_wrapper = options.wrapper is not None
+        parts = definition, implementation, options.batch, has_wrapper, str(node), limits, around
         try:
-            self._pickled = pickle.dumps(
-                (definition, implementation, options.batch, has_wrapper, str(node), limits, around)
-            )
+            self._pickled = pickle.dumps((parts, Registrations.capture()))
         except Exception as error:
             raise ConfigurationError(
                 f"{definition.label}() has in_process=True, but another process cannot load it "
@@ -230,7 +230,8 @@ class _ProcessHandler:
 @lru_cache
 def _load_handler(pickled: bytes) -> Handler:
     """Create a handler in a worker process, once for all its calls."""
-    parts = pickle.loads(pickled)  # noqa: S301 - from the parent
+    parts, registrations = pickle.loads(pickled)  # noqa: S301 - from the parent
+    registrations.repeat()
     definition, implementation, batch, has_wrapper, node, limits, around = parts
     function = definition.function if implementation is None else implementation
     options = ServeOptions(batch, wrapper=definition.find_in_module() if has_wrapper else None)

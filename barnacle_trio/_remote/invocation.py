@@ -21,6 +21,7 @@ from barnacle_trio._util.asyncio_advice import add_asyncio_advice
 from barnacle_trio.etf import Limits
 from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions
+from .propagation import apply_context
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
 
 Handler = Callable[[Any], Any]
@@ -157,6 +158,7 @@ class _Call:
         return term
 
     def __enter__(self) -> Self:
+        apply_context([self._request])
         self._token = activate_span(self.span)
         return self
 
@@ -219,6 +221,7 @@ class _Batch:
             requests = [requests]
 
         self._invoker = invoker
+        self._requests = requests
         self._outcomes: list[Any] = [None] * len(requests)
         self._arguments: list[Arguments] = []
         self._unfinished = {  # Spans, by the index of the call.
@@ -226,6 +229,7 @@ class _Batch:
             for index, request in enumerate(requests)
         }
 
+        apply_context(requests)  # Validators may read it.
         for index, request in enumerate(requests):
             try:
                 self._arguments.append(invoker.load(request))
@@ -265,8 +269,9 @@ class _Batch:
     def _end(self, index: int, outcome: Any, error: BaseException | None = None) -> None:
         self._outcomes[index] = outcome
         span = self._unfinished.pop(index)
-        if error is not None:  # It is logged with the span of its own call.
+        if error is not None:  # It is logged with the variables and the span of its own call.
             context = copy_context()
+            context.run(apply_context, [self._requests[index]])
             context.run(activate_span, span)
             attach_context(error, context)
         end_span(span, error)
@@ -277,6 +282,7 @@ class _Batch:
             self._end(index, outcome, error)
 
     def __enter__(self) -> Self:
+        apply_context(self._requests)
         self._token = activate_span(next(iter(self._unfinished.values()), None))
         return self
 

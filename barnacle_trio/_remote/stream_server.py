@@ -10,6 +10,7 @@ import trio
 
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.running import RunningCall, current_call
 from barnacle_trio._jobs.slots import current_job
 from barnacle_trio._streams.protocol import (
@@ -48,6 +49,7 @@ class QueuedStreamServer(StreamServer):
         submit: Callable[[Any], Awaitable[object]],
     ) -> None:
         super().__init__(name, executor, nursery, host.messaging, host.processes)
+        self._failures = FailureLog(name, "stream", is_remote_function=True)
         self._host = host
         self._free_slots = slots
         self._submit = submit

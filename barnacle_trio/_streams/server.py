@@ -152,7 +152,7 @@ class StreamServer:
         self._streams: dict[Reference, Stream] = {}  # By the reference that the reader chose.
         self._refs_by_monitor: dict[Reference, Reference] = {}
         self._last_count_request_at = -math.inf
-        self._failures = FailureLog(name, "stream")
+        self._failures = FailureLog(name, "stream", is_remote_function=False)
         self._log = RateLimitedLogger(logger)
         nursery.start_soon(self._leave_group_on_drain)
 
