@@ -79,10 +79,11 @@ async def _wait_for_space(buffer: ItemBuffer) -> None:
         await has_changed.wait()
 
 
-class _FunctionTask(asyncio.Task[T]):
+class Task(asyncio.Task[T]):
     """The task of a user function. It bypasses the loop's task factory, which may be eager.
 
-    An eager task would start inside the Trio task that creates it.
+    An eager task would start inside the Trio task that creates it. The class keeps asyncio's name,
+    which appears in logs.
     """
 
     is_stopping = False
@@ -105,7 +106,7 @@ class _AsyncioSubmission(Submission):
     """Submitted calls that run in asyncio tasks. No Trio task waits for them."""
 
     _executor: AsyncioExecutor
-    _task: _FunctionTask[None] | None = None  # Of the current call.
+    _task: Task[None] | None = None  # Of the current call.
 
     def schedule_next(self) -> None:
         if self._index == len(self._calls):
@@ -113,7 +114,7 @@ class _AsyncioSubmission(Submission):
 
         args, context = self._calls[self._index]
         run = self._run(args, copy_context())
-        self._task = _FunctionTask(run, loop=self._executor.loop, context=context)
+        self._task = Task(run, loop=self._executor.loop, context=context)
         self._task.add_done_callback(self._on_cancelled_before_start)
         if self._index in self._cancelled:
             self._task.stop("the call was cancelled")
@@ -205,7 +206,7 @@ async def open_asyncio_task(
             "call it in the node's loop"
         )
 
-    task = _FunctionTask(_keep_loop_running(function, args), loop=loop)
+    task = Task(_keep_loop_running(function, args), loop=loop)
     is_done = trio.Event()
     task.add_done_callback(lambda _task: is_done.set())
     try:

@@ -96,7 +96,7 @@ class Invoker:
 
         declared = self.definition.exceptions.declare(error)
         if declared is error and trio.lowlevel.in_trio_task():
-            add_asyncio_advice(error, is_remote_function=True)
+            add_asyncio_advice(error, in_worker=True)
         return declared
 
 

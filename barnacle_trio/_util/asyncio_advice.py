@@ -32,21 +32,21 @@ def is_in_asyncio_loop() -> bool:
         return False
 
 
-def add_asyncio_advice(error: BaseException, *, is_remote_function: bool = False) -> None:
+def add_asyncio_advice(error: BaseException, *, in_worker: bool = False) -> None:
     """Put advice in front of an error's message, if asyncio code raised it in a Trio task.
 
-    In a program without an asyncio loop, there is advice only for a remote function. A note would
-    not do, because remote callers get only the type and the message.
+    In a program without an asyncio loop, there is advice only ``in_worker``: for a remote function
+    or a lifespan. A note would not do, because remote callers get only the type and the message.
     """
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
-            add_asyncio_advice(member, is_remote_function=is_remote_function)
+            add_asyncio_advice(member, in_worker=in_worker)
     elif type(error) not in _ERROR_TYPES:
         return
     elif is_in_asyncio_loop():
         if _needed_asyncio(error, _MESSAGES):
             error.args = (f"{_DIAGNOSIS}: {_USE_WRAPPER} ({error})",)
-    elif is_remote_function and _needed_asyncio(error, (*_MESSAGES, _NO_LOOP_MESSAGE)):
+    elif in_worker and _needed_asyncio(error, (*_MESSAGES, _NO_LOOP_MESSAGE)):
         error.args = (f"{_DIAGNOSIS}: {_USE_ASYNCIO} ({error})",)
 
 
