@@ -114,6 +114,13 @@ def test_own_tests_of_the_package(project):
     check_output("gleam", "test", cwd=project)
 
 
+def test_package_for_hex_has_no_tests(project, tmp_path):
+    package = shutil.copytree(EXAMPLE, tmp_path / "copy", ignore=shutil.ignore_patterns("build"))
+    check_output("gleam", "export", "hex-tarball", cwd=package)  # It requires `licences`.
+    modules = (package / "build/prod/erlang/barnacle_trio/ebin").glob("*.beam")
+    assert {file.stem for file in modules if "@@" not in file.stem} == {"python", "python_ffi"}
+
+
 async def test_example(project, mapper):
     source = (EXAMPLE / "dev/barnacle_trio_dev.gleam").read_text()
     (flags,) = re.findall('ERL_FLAGS="(.*)"', source)

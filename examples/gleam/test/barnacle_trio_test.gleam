@@ -4,6 +4,12 @@
 import python.{Continue, Failed, Overloaded, PgNotStarted, TimedOut, WorkerLost}
 
 pub fn main() -> Nil {
+  // Gleam would ship an Erlang file in `test` with the package.
+  let assert Ok(_) =
+    compile_and_load(to_charlist("test_support/fake_worker.erl"), [
+      Outdir(to_charlist("build")),
+    ])
+
   assert python.run(python.function("any")) == Error(PgNotStarted)
   start_pg()
 
@@ -66,6 +72,21 @@ pub type Behaviour {
   Exit
   Return
 }
+
+type Charlist
+
+type CompilerOption {
+  Outdir(Charlist)
+}
+
+@external(erlang, "c", "c")
+fn compile_and_load(
+  file: Charlist,
+  options: List(CompilerOption),
+) -> Result(module, error)
+
+@external(erlang, "erlang", "binary_to_list")
+fn to_charlist(text: String) -> Charlist
 
 @external(erlang, "fake_worker", "start_pg")
 fn start_pg() -> Nil
