@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from barnacle_trio._errors import printable
+from barnacle_trio._errors import ConfigurationError, printable
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -61,6 +61,29 @@ def async_callable_problem(function: object) -> str | None:
     if is_ordinary_def or inspect.isbuiltin(function):
         return "is not an async function, so it would block the event loop"
     return None
+
+
+def check_predicate(argument: str, predicate: object) -> None:
+    """Raise `ConfigurationError` for an async predicate, whose result would always be true."""
+    if is_async(predicate) or inspect.isasyncgenfunction(_unwrap_partial(predicate)):
+        raise ConfigurationError(
+            f"{argument} must be a synchronous function, got the async function "
+            f"{function_name(predicate)}: define it with `def`"
+        )
+
+
+def as_bool(result: object) -> bool:
+    """Return the truth of a predicate's result. Raise `ConfigurationError` for an awaitable."""
+    if result is True or result is False:
+        return result
+    if not inspect.isawaitable(result):
+        return bool(result)
+
+    if inspect.iscoroutine(result):
+        result.close()  # Otherwise Python warns that it was never awaited.
+    raise ConfigurationError(
+        "a predicate must return True or False, got an awaitable: use a synchronous function"
+    )
 
 
 def accepts_one_argument(function: object) -> bool:

@@ -6,10 +6,12 @@ import logging
 import re
 from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
+from functools import lru_cache
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._names import PRINTABLE, Match, NodeName
+from .callables import as_bool, check_predicate, function_name
 
 logger = logging.getLogger("barnacle_trio.strategies")
 
@@ -26,7 +28,7 @@ def matcher(
     if match is None:
         return lambda _name: True
     if callable(match):
-        return match
+        return _predicate_matcher(match, argument)
     if isinstance(match, str):
         return _glob_matcher(match)
     if not isinstance(match, Iterable):
@@ -39,6 +41,27 @@ def matcher(
     if not predicates and argument == "match":
         logger.warning("match is empty, so no node matches; pass match=None to accept all nodes")
     return lambda name: any(predicate(name) for predicate in predicates)
+
+
+def _predicate_matcher(
+    predicate: Callable[[NodeName], object], argument: str
+) -> Callable[[NodeName], bool]:
+    check_predicate(argument, predicate)
+
+    def matches(name: NodeName) -> bool:
+        result = predicate(name)
+        try:
+            return as_bool(result)
+        except ConfigurationError as error:
+            _warn_once(f"{argument}={function_name(predicate)} is treated as false: {error}")
+            return False
+
+    return matches
+
+
+@lru_cache
+def _warn_once(message: str) -> None:
+    logger.warning("%s", message)
 
 
 def _glob_matcher(glob: str) -> Callable[[NodeName], bool]:

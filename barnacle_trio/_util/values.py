@@ -11,6 +11,8 @@ from typing import Generic, TypeVar
 import trio
 import trio_util
 
+from .callables import as_bool
+
 wait_any = trio_util.wait_any
 
 T = TypeVar("T")
@@ -30,7 +32,7 @@ class _GuardedPredicate:
     def __call__(self, *values: object) -> bool:
         if self.error is None:
             try:
-                return bool(self._predicate(*values))
+                return as_bool(self._predicate(*values))
             except Exception as error:
                 self.error = error
         return True  # This wakes the waiting task, which then raises the error.

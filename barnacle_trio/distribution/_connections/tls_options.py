@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
+from barnacle_trio._util.callables import check_predicate
 from barnacle_trio._util.erlang_escapes import unescape
 from barnacle_trio._util.text_files import encoding_problem
 from barnacle_trio._util.validation import check_choice, wrap_file_errors
@@ -91,6 +92,7 @@ class TlsOptions:
             raise ConfigurationError(
                 f"check_name must be 'host', 'any' or a function, got {self.check_name!r}"
             )
+        check_predicate("check_name", self.check_name)
         check_choice("minimum_version", self.minimum_version, ("1.2", "1.3"))
 
 

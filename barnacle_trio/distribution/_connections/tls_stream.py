@@ -13,6 +13,7 @@ import trio
 
 from barnacle_trio._errors import (
     BarnacleError,
+    ConfigurationError,
     HandshakeRefused,
     PeerUnreachable,
     RemoteProtocolError,
@@ -20,6 +21,7 @@ from barnacle_trio._errors import (
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
 from barnacle_trio._platform.sockets import RESET_DISCARDS_DATA, Write
+from barnacle_trio._util.callables import as_bool
 from barnacle_trio._util.sockets import is_literal
 from .network import SocketWriter
 
@@ -295,7 +297,11 @@ def certificate_name_problem(
     if check == "any":
         return None
     if check != "host":
-        return None if check(name, certificate) else "its certificate does not pass check_name"
+        result = check(name, certificate)
+        try:
+            return None if as_bool(result) else "its certificate does not pass check_name"
+        except ConfigurationError as error:
+            return f"check_name cannot accept its certificate: {error}"
     if _matches_host(certificate, name.host):
         return None
 

@@ -14,6 +14,7 @@ import trio
 
 from barnacle_trio._compat import pickle_by_name
 from barnacle_trio._errors import ProcessExit
+from barnacle_trio._util.callables import as_bool
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio.etf import Atom, Pid, Reference
 
@@ -106,6 +107,7 @@ class Inbox:
     very many processes.
     """
 
+    spare_bytes = 0  # Added to `MAX_MAILBOX_BYTES`, for a process that expects huge messages.
     ended = False  # Whether the process has ended. Nothing can be received after that.
     left = False  # Whether the node was closed. Queued messages can still be received.
     exit_reason: Any = None  # Set only if another process ended this one.
@@ -184,7 +186,8 @@ class Inbox:
         else:
             candidates = self._enumerate() if self._tracked else enumerate(messages)
             for index, message in candidates:
-                if match(message):
+                # Most messages do not match, and skip the call of `as_bool`.
+                if (result := match(message)) and as_bool(result):
                     entry = messages[index]
                     del messages[index]
                     return self._release(entry)
@@ -231,7 +234,7 @@ class Inbox:
             if size < LARGE_MESSAGE_BYTES:
                 self._messages.append(message)
                 return
-            if self._large_bytes + size <= MAX_MAILBOX_BYTES:
+            if self._large_bytes + size <= MAX_MAILBOX_BYTES + self.spare_bytes:
                 self._large_bytes += size
                 self._tracked += 1
                 self._messages.append(TrackedMessage(message, size))
@@ -358,7 +361,7 @@ class Inbox:
         """Pass a message to the first waiter that accepts it. Returns False if none does."""
         for waiter in tuple(self._waiters):
             try:
-                accepted = waiter.match is None or waiter.match(message)
+                accepted = waiter.match is None or as_bool(waiter.match(message))
             except Exception as error:
                 self._wake(waiter, outcome.Error(error))
                 continue  # Another receiver may take the message, or it is queued.
