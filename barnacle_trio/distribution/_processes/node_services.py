@@ -102,8 +102,8 @@ class Rex:
 class NodeServices:
     """Serves ``net_kernel``, the node's own pid, and `SERVICE_NAME`.
 
-    A peer announces that it is leaving with a message to `SERVICE_NAME`. All other messages to that
-    name are passed to ``on_service_request``.
+    A peer announces that it is draining or leaving with a message to `SERVICE_NAME`. All other
+    messages to that name are passed to ``on_service_request``.
     """
 
     def __init__(
@@ -156,6 +156,8 @@ class NodeServices:
     def _on_service_message(self, peer: NodeName, payload: Any) -> None:
         connection = self._peers.get(peer)
         match payload:
+            case (Atom("draining"), Atom()) if connection is not None:
+                connection.peer_is_draining = True
             case (Atom("leaving"), Atom()) if connection is not None:
                 connection.peer_is_leaving = True
                 connection.close("left")
