@@ -1,8 +1,8 @@
 """The loop that discovers nodes and keeps them connected.
 
 Start with `barnacle.py`: it has the nursery and its tasks, the cancel scopes for pause and
-shutdown, and the call of the restart loop, `_supervisor.run_with_restarts`. Then read
-`Poller.run_round` in `poller.py`, which is one round from top to bottom.
+shutdown, and the loop that restarts the poller. Then read `Poller.run_round` in `poller.py`, which
+is one round from top to bottom.
 
 Decisions are kept apart from the tasks that carry them out:
 

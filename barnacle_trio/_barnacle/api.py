@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, TypedDict, Unpack
 
@@ -11,22 +13,24 @@ import trio
 
 from barnacle_trio._errors import BarnacleCrashed, ConfigurationError
 from barnacle_trio._events import RefreshResult
-from barnacle_trio._strategy import SERVE_MODE, AnyStrategy, ServedStrategy, ServeMode
-from barnacle_trio._supervisor import ChildSpec, Restart, RestartPolicy
+from barnacle_trio._strategy import (
+    SERVE_MODE,
+    AnyStrategy,
+    ServedStrategy,
+    ServeMode,
+    check_strategy,
+)
+from barnacle_trio._supervisor import ChildFunction, ChildSpec, Restart, RestartPolicy
 from barnacle_trio._transport import Transport, unwrap_transport
 from barnacle_trio._util.background import open_background
 from .barnacle import Barnacle
-from .options import (
-    DEFAULTS,
-    BarnacleConfig,
-    ListenerOption,
-    Options,
-    check_strategy,
-    check_transport,
-)
+from .listeners import clone_listener
+from .options import DEFAULTS, BarnacleConfig, ListenerOption, Options, check_transport
 from .poller import Poller
 from .pruning import Prune
 from .strategy_service import supervise_service
+
+logger = logging.getLogger("barnacle_trio.barnacle")
 
 
 class OnceOptions(TypedDict, total=False):
@@ -188,6 +192,14 @@ async def run_once(
       DiscoveryError: discovery failed. A partial result is not a failure.
       Exception: the strategy has a bug.
     """
+    for option in options.keys() & {"name", "prune_after"}:
+        raise ConfigurationError(
+            f"run_once() has no option {option}=: remove it, or use open_barnacle"
+        )
+    for option in ("listener", "registered_name"):
+        if options.get(option) is not None:
+            logger.warning("run_once() ignores %s=: remove it, or use open_barnacle", option)
+
     config = _validate(
         strategy, transport, name="run_once", prune=prune, prune_after=0.0, **options
     )
@@ -222,10 +234,11 @@ def barnacle_child(
       strategy: how nodes are discovered.
       transport: how nodes are connected.
       name: the name of the barnacle and of the child.
-      on_start: called with the `Barnacle` after each start. A coroutine that it returns is awaited.
+      on_start: called with the `Barnacle` after each start; see `ChildSpec`.
       restart: by default the barnacle is restarted after a crash, but not after
         `Barnacle.shutdown`.
-      options: see `open_barnacle`.
+      options: see `open_barnacle`. A ``listener`` stays open across restarts, so the caller may
+        close its own end once the child has started.
 
     Raises:
       ConfigurationError: an option, the strategy or the transport is invalid.
@@ -234,5 +247,24 @@ def barnacle_child(
     # The original value may be an iterator, which validation has exhausted.
     options["listener"] = config.options.listeners
 
-    run = partial(serve_barnacle, strategy, transport, name=name, **options)
+    run = _ServeBarnacle(partial(serve_barnacle, strategy, transport, name=name, **options))
     return ChildSpec(name, run, restart=restart, on_start=on_start)
+
+
+@dataclass(frozen=True)
+class _ServeBarnacle:
+    """The function of a `barnacle_child`. It keeps the listeners open between restarts."""
+
+    serve: partial[Coroutine[Any, Any, None]]
+
+    async def __call__(  # noqa: ASYNC128 - task_status is passed on
+        self, *, task_status: trio.TaskStatus[Barnacle] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        await self.serve(task_status=task_status)
+
+    @contextmanager
+    def _open_for_restarts_(self) -> Iterator[ChildFunction]:
+        with ExitStack() as stack:
+            listeners = self.serve.keywords["listener"]
+            clones = [stack.enter_context(clone_listener(listener)) for listener in listeners]
+            yield partial(self.serve, listener=clones)

@@ -10,7 +10,7 @@ import trio
 
 from barnacle_trio._errors import DisconnectError, DiscoveryError, WrongNode
 from barnacle_trio._events import NodeDown, NodeUp, RefreshResult
-from barnacle_trio._formatting import shorten
+from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
 from barnacle_trio._strategy import Discovery, partition_names
@@ -187,7 +187,7 @@ class Connections:
                 raise TypeError(f"expected an iterable of node names, got {type(names).__name__}")
             valid, _invalid = partition_names(names)
         except Exception as error:
-            raise DiscoveryError(f"{label} failed: {shorten(error, 200)}") from error
+            raise DiscoveryError(f"{label} failed: {safe_repr(error, 200)}") from error
         return valid
 
     # -- Steps of a round --------------------------------------------------------------------------
@@ -262,5 +262,5 @@ class Connections:
             if scope.cancelled_caught:
                 errors[name] = DisconnectError(f"disconnect() did not finish within {timeout:g} s")
         except Exception as error:
-            logger.warning("[%s] cannot disconnect %s: %s", self._name, name, shorten(error, 200))
+            logger.warning("[%s] cannot disconnect %s: %s", self._name, name, safe_repr(error, 200))
             errors[name] = error

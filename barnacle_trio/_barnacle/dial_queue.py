@@ -17,8 +17,8 @@ MAX_PROMOTIONS_PER_CALL = 2000
 class DialQueue:
     """A priority queue of dials, with a limited number of slots for dials in flight.
 
-    Peers that seem to be restarting come first, then peers that were never dialled, then peers with
-    fewer failures.
+    Peers that seem to be restarting come first, then peers that were never dialled, then the rest.
+    Within each class, the dial that has been due longest comes first, so that no peer starves.
 
     Heap entries contain only numbers, so the garbage collector does not track them. An entry ends
     with a ticket number and is valid only while a peer holds that ticket. Stale entries are
@@ -28,12 +28,12 @@ class DialQueue:
     def __init__(self, peers: Mapping[NodeName, PeerRecord], max_dials: int) -> None:
         self._peers = peers
         self._max_dials = max_dials
-        self._in_flight: set[NodeName] = set()
+        self._in_flight: dict[NodeName, float] = {}  # when each of these dials was due
         self._tickets = count()
         self._entries: dict[NodeName, tuple[float, int]] = {}  # each peer's time and ticket
         self._peers_by_ticket: dict[int, PeerRecord] = {}
         self._scheduled: list[tuple[float, int]] = []  # a heap ordered by time
-        self._due: list[tuple[bool, bool, int, int]] = []  # a heap ordered by priority
+        self._due: list[tuple[bool, bool, float, int]] = []  # a heap ordered by priority
 
     def __contains__(self, name: NodeName) -> bool:
         """Return whether a dial of the peer is scheduled or in flight."""
@@ -81,13 +81,14 @@ class DialQueue:
             if peer is None:
                 break
 
+            self._in_flight[peer.name] = self._entries[peer.name][0]
             self.unschedule(peer.name)
-            self._in_flight.add(peer.name)
             taken.append(peer)
         return taken
 
-    def release(self, name: NodeName) -> None:
-        self._in_flight.remove(name)
+    def release(self, name: NodeName) -> float:
+        """Free the slot of a peer's dial, and return the time at which that dial was due."""
+        return self._in_flight.pop(name)
 
     def next_deadline(self) -> float:
         """Return the time at which the next scheduled dial is due, or infinity if there is none."""
@@ -113,15 +114,13 @@ class DialQueue:
             if not self._scheduled or self._scheduled[0][0] > now:
                 break
 
-            _when, ticket = heappop(self._scheduled)
+            when, ticket = heappop(self._scheduled)
             peer = self._peers_by_ticket.get(ticket)
             if peer is None:
                 continue
 
             if is_wanted(peer):
-                attempts = peer.dials.failures + peer.dials.refusals
-                entry = (not peer.is_urgent(now), not peer.is_new(now), attempts, ticket)
-                heappush(self._due, entry)
+                heappush(self._due, (not peer.is_urgent(now), not peer.is_new(now), when, ticket))
             else:
                 self.unschedule(peer.name)
 

@@ -52,9 +52,9 @@ class Pruner:
         peers: Mapping[NodeName, PeerRecord],
         options: PlanOptions,
         min_answers: int,
-        is_needed_elsewhere: Callable[[NodeName, float], bool],
+        must_stay: Callable[[NodeName, float], bool],
     ) -> None:
-        self._is_needed = is_needed_elsewhere
+        self._must_stay = must_stay
         self._peers = peers
         self._options = options
         self._min_answers = min_answers
@@ -80,7 +80,7 @@ class Pruner:
 
         eligible = [peer for peer in self._peers.values() if self._is_eligible(peer, visible)]
         omitted = (peer for peer in eligible if peer.listing.missing_answers)
-        missing = [peer for peer in omitted if not self._is_needed(peer.name, now)]
+        missing = [peer for peer in omitted if not self._must_stay(peer.name, now)]
         self._spared = missing if now < self._suspended_until else []
 
         overdue = [peer for peer in missing if self.is_overdue(peer, now)]
@@ -141,7 +141,7 @@ class Pruner:
 
         if empty_answer:
             connected = (peer for peer in self._peers.values() if self._is_eligible(peer, ()))
-            kept = [peer for peer in connected if not self._is_needed(peer.name, now)]
+            kept = [peer for peer in connected if not self._must_stay(peer.name, now)]
             reason = "discovery returned an empty result, which never disconnects a node"
             return self._describe_postponement("empty_answer", kept, reason, now)
 

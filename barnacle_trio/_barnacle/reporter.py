@@ -20,8 +20,7 @@ from barnacle_trio._status.journal import Timestamp
 from barnacle_trio._status.model import AnswerKind, DiscoveryStatus, PeerStatus, utc
 from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
 from barnacle_trio._strategy import Discovery, DiscoveryWarmingUp, strategy_label
-from barnacle_trio._supervisor import GIVE_UP
-from barnacle_trio._util.logs import CrashDeduplicator, SkippedItemsLog
+from barnacle_trio._util.logs import CrashLimiter, SkippedItemsLog
 from .options import BarnacleConfig
 from .plan import Plan
 from .pruning import Postponement, PostponementCause
@@ -73,7 +72,7 @@ class Reporter:
         self._postponement: Postponement | None = None  # as of the last complete result
 
         self._invalid_names_log = SkippedItemsLog(logger, INVALID_NAMES_MESSAGE, self.name)
-        self._crashes = CrashDeduplicator()
+        self._crashes = CrashLimiter()
         self._logged_cause: PostponementCause | None = None
         self._logged_outcome = DISCOVERY_EVENTS["complete"][1]
         self._has_warned = False  # A discovery warning was logged, and no recovery since.
@@ -148,14 +147,14 @@ class Reporter:
             error=error,
         )
 
-    def record_crash(self, error: Exception, delay: float) -> None:
+    def record_crash(self, error: Exception, *, gives_up: bool) -> None:
         self._count_round("failed", error)
         self.stats.restarts += 1
         self.stats.last_restart = self._journal.now()
 
-        if self._crashes.is_new(error):
-            action = "giving up after too many crashes" if delay == GIVE_UP else "retrying"
-            text = f"a round crashed (the same traceback is not logged again); {action}"
+        if passed := self._crashes.record(error):
+            action = "giving up after too many crashes" if gives_up else "retrying"
+            text = f"a round crashed; {action}{passed.note}"
             self._log("restarted", logging.ERROR, text, error=error, traceback=True)
         else:
             logger.debug("[%s] a round crashed again: %r", self.name, error)
@@ -214,7 +213,10 @@ class Reporter:
         return replace(intent, wanted=False) if intent and self._is_leaving else intent
 
     def peers(self, of: Collection[NodeName] | None) -> dict[str, PeerStatus]:
-        now = trio.current_time()
+        if trio.lowlevel.in_trio_run():
+            now = trio.current_time()
+        else:  # There is no clock any more, so use the time of the last change.
+            now = max((history.since for history in self._overview.tracks.values()), default=0.0)
         return {
             name: self._overview.add_details(
                 NodeName(name), status, prune_at=self._plan.prune_at(name), now=now

@@ -179,6 +179,30 @@ async def test_restart_backoff(autojump_clock):
         assert asked[count + 1] - asked[count] == pytest.approx(0.1)
 
 
+@pytest.mark.parametrize("outcome", [OSError("closed"), KeyError("bug"), None])
+async def test_cancelled_round_sends_no_event(outcome, autojump_clock):
+    async def strategy(_local):
+        with suppress(trio.Cancelled):  # noqa: ASYNC102 - a careless strategy
+            await trio.sleep_forever()
+        if outcome is not None:
+            raise outcome
+        return []
+
+    async with open_world(strategy=strategy) as world:
+        await trio.sleep(1)
+        await world.barnacle.pause()
+    assert [type(event) for event in world.recorder.events] == [Paused, ShutDown]
+
+
+def test_status_after_trio_has_ended():
+    async def main():
+        async with open_connected(A) as world:
+            return world.barnacle
+
+    status = trio.run(main).status()
+    assert (status.state, status.peers[A].state) == ("closed", "connected")
+
+
 async def test_traceback_is_logged_once(autojump_clock, caplog):
     caplog.set_level(logging.WARNING)
     async with open_world(strategy=ScriptedStrategy(ValueError("bug"))) as world:

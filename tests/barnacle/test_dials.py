@@ -184,6 +184,39 @@ async def test_repeated_failure_is_logged_once(autojump_clock, caplog):
     assert about_b == f"[barnacle] cannot connect to {B}: it is not reachable; retrying"
 
 
+async def test_bug_in_connect_is_logged_with_one_traceback(autojump_clock, caplog):
+    async with open_world(A, B) as world:
+        for name in (A, B):
+            world.transport.peer(name).on_connect = KeyError("region")
+        await trio.sleep(100)
+    assert f"[barnacle] cannot connect to {A}: KeyError('region'); retrying" in caplog.messages
+    assert [bool(record.exc_info) for record in caplog.records] == [True, False]
+
+
+async def test_refresh_does_not_lengthen_quarantine(autojump_clock):
+    async with open_world(A) as world:
+        world.transport.peer(A).on_connect = CookieRejected("no")
+        await trio.sleep(1)
+        for _ in range(10):
+            await world.barnacle.refresh()
+        world.transport.peer(A).on_connect = None
+        await world.barnacle.wait_for_nodes(1)
+        assert len(world.transport.dials) == 12
+        assert trio.current_time() == 5
+
+
+@pytest.mark.parametrize(
+    ("abilities", "location", "longest"),
+    [(["locate"], 1, 320), (["locate"], None, 60), ([], 1, 60)],
+)
+async def test_quarantine_is_short_without_lookups(abilities, location, longest, autojump_clock):
+    transport = FakeTransport(abilities=["subscribe", *abilities])
+    transport.peer(A).on_connect = CookieRejected("no", location=location)
+    async with open_world(A, transport=transport, poll_interval=100) as world:
+        await trio.sleep(700)
+    assert max(b - a for a, b in pairwise(world.transport.dials_of(A))) == longest
+
+
 async def test_restart_ends_quarantine(autojump_clock):
     async with open_world(A) as world:
         peer = world.transport.peer(A)
@@ -299,6 +332,32 @@ async def test_lost_peer_preempts_silent_dials(max_dials, autojump_clock):
             assert trio.current_time() - lost <= MAX_RESTART_BACKOFF + delay
             await trio.sleep(MIN_HEALTHY_UPTIME)
         assert world.transport.most_dialling == max_dials
+
+
+@pytest.mark.parametrize("refreshes", [False, True])
+async def test_silent_hosts_do_not_starve_returning_peer(refreshes, autojump_clock):
+    silent = make_names(10, "silent")
+    async with open_connected(A, silent=silent, max_dials=4) as world:
+        world.transport.lose(A, gone=True)
+        await trio.sleep(90)
+        world.transport.come_back(A)
+        with trio.fail_after(5 + 3 * 7):
+            while not world.barnacle.nodes.value:
+                with trio.move_on_after(1):
+                    if refreshes:
+                        await world.barnacle.refresh()
+                    await trio.sleep_forever()
+
+
+async def test_restarting_peer_does_not_starve_slow_dials(autojump_clock):
+    async with open_connected(A, B, silent=make_names(6, "silent"), max_dials=4) as world:
+        world.transport.lose(A, gone=True)
+        await trio.sleep(90)
+        world.transport.lose(B, gone=True)
+        world.transport.come_back(A)
+        world.transport.peer(A).delay = 3
+        with trio.fail_after(5 + 4 * 7):
+            await world.barnacle.wait_for_nodes(1)
 
 
 async def test_new_peer_preempts_lost_peers(autojump_clock):

@@ -1,5 +1,7 @@
 """Tests of `Barnacle.drain`: the order of its steps, its timeouts and its events."""
 
+import math
+
 import pytest
 import trio
 
@@ -116,6 +118,24 @@ async def test_cancelled_drain_ends_closed(autojump_clock):
         "it keeps running only if the drain had not started"
     )
     assert states.count("running") <= 1
+
+
+async def test_invalid_or_cancelled_drain_can_be_repeated(autojump_clock):
+    async with (
+        open_memory_nodes(A, B) as (node, peer),
+        open_barnacle(Leaving([B]), node) as barnacle,
+    ):
+        await barnacle.wait_for_nodes(1)
+        with pytest.raises(ConfigurationError, match="finite"):
+            await barnacle.drain(math.inf)
+        assert barnacle.status().state == "running"
+
+        with trio.move_on_after(0.5):
+            await barnacle.drain()
+        assert (barnacle.status().state, peer.nodes.value) == ("closed", {A})
+        await barnacle.drain()
+        await trio.sleep(1)
+        assert not peer.nodes.value
 
 
 async def test_drain_affects_other_barnacles(autojump_clock):

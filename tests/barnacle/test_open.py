@@ -230,3 +230,11 @@ def test_ctrl_c_traceback_shows_user_code():
     assert "Group" not in process.stderr
     assert "in press_ctrl_c" in process.stderr
     assert "poller.py" not in process.stderr
+
+
+async def test_run_once_reports_options_without_effect(caplog):
+    send, _receive = trio.open_memory_channel(1)
+    await run_once(ScriptedStrategy([]), FakeTransport(), listener=send)
+    assert "run_once() ignores listener=" in caplog.text
+    with pytest.raises(ConfigurationError, match="has no option prune_after="):
+        await run_once(ScriptedStrategy([]), FakeTransport(), prune_after=5)

@@ -15,6 +15,7 @@ from barnacle_trio import (
     RestartPolicy,
     ShutDown,
     barnacle_child,
+    serve_barnacle,
     supervise,
 )
 from barnacle_trio.testing import EventRecorder, FakeTransport, ScriptedStrategy
@@ -242,6 +243,62 @@ async def test_async_on_start_error_is_a_crash(autojump_clock):
     with pytest.raises(BarnacleCrashed) as caught, trio.fail_after(10):
         await supervise(ChildSpec("child", Child(lifetime=1000), on_start=bug))
     assert isinstance(caught.value.__cause__, KeyError)
+
+
+@pytest.mark.parametrize(("restart", "error"), [("permanent", None), ("transient", ValueError())])
+async def test_on_start_does_not_delay_restart(restart, error, autojump_clock):
+    async def watch(_value):
+        await trio.sleep_forever()
+
+    child = Child(lifetime=10, error=error)
+    with trio.move_on_after(35):
+        await supervise(ChildSpec("child", child, restart, watch))
+    assert child.starts == [0, 10, 20, 30]
+
+
+async def test_on_start_outlives_finished_child(autojump_clock, caplog):
+    async def fail_late(_value):
+        await trio.sleep(5)
+        raise KeyError("late")
+
+    child = Child()
+    await supervise(ChildSpec("child", child, "transient", fail_late))
+    assert (child.starts, trio.current_time()) == ([0], 5)
+    assert caplog.messages == ["[child] on_start failed after the child had ended"]
+
+
+@pytest.mark.parametrize(("restart", "restarts"), [("transient", 0), ("permanent", 1)])
+async def test_on_start_does_not_undo_shutdown(restart, restarts, autojump_clock, nursery):
+    barnacles = []
+
+    async def wait_in_vain(barnacle):
+        barnacles.append(barnacle)
+        await barnacle.wait_for_nodes(1)
+
+    run = partial(serve_barnacle, ScriptedStrategy([A]), FakeTransport())
+    await nursery.start(supervise, ChildSpec("barnacle", run, restart, wait_in_vain))
+    await trio.sleep(1)
+    await barnacles[0].shutdown()
+    await trio.sleep(10)
+    assert len(barnacles) == 1 + restarts
+
+
+async def test_listener_stays_open_until_the_last_run(autojump_clock):
+    send, receive = trio.open_memory_channel(100)
+    events = []
+
+    async def read_events(barnacle):
+        send.close()
+        async for event in receive:
+            events.append(type(event))
+            if isinstance(event, NodeUp):
+                await barnacle.shutdown()
+
+    strategy = ScriptedStrategy(KeyError("bug"), [A])
+    options = {"listener": send, "restart_policy": NO_RESTARTS, "on_start": read_events}
+    with trio.fail_after(10):
+        await supervise(barnacle_child(strategy, FakeTransport(reachable=[A]), **options))
+    assert (events.count(ShutDown), events.count(NodeUp)) == (2, 1)
 
 
 async def test_child_that_is_never_ready_is_logged(autojump_clock, caplog):

@@ -10,7 +10,7 @@ import trio
 
 from barnacle_trio import ConfigurationError, DiscoveryError, _strategy
 from barnacle_trio._strategy import LeavingStrategy, ServedStrategy, discover
-from barnacle_trio.strategies import epmd, fallback, merge, only, remember, rename
+from barnacle_trio.strategies import epmd, fallback, local_epmd, merge, only, remember, rename
 from tests.support.process import WAIT_TIMEOUT
 from tests.support.strategies import DOWN, LOCAL, A, B, C, Source, ask, outcome, partial_error
 
@@ -33,6 +33,7 @@ WRAPPERS = {
     [
         (merge, "merge() needs at least one strategy"),
         (lambda: fallback(Source([]), [A]), "fallback() takes strategies, got"),
+        (lambda: merge(local_epmd, Source([])), "call it first: local_epmd()"),
         (lambda: only(None, "a"), "only() takes strategies, got None"),
         (
             lambda: only(Source([]), 7),
@@ -281,7 +282,9 @@ async def test_only_crashed_part_is_restarted(autojump_clock, nursery, caplog):
     assert flaky.starts == pytest.approx([0, 1.1, 2.3, 3.7, 43.8, 45.0])
     assert flaky.running
     lines = [record for record in caplog.records if record.levelno == logging.WARNING]
-    assert [line.exc_info is not None for line in lines] == [True] + [False] * 4
+    assert [line.exc_info is not None for line in lines] == [True], (
+        "a repeated crash is logged once"
+    )
 
 
 async def test_failed_start_does_not_block(autojump_clock, nursery):
@@ -293,6 +296,18 @@ async def test_failed_start_does_not_block(autojump_clock, nursery):
     await start(nursery, merge(Served(), Served(starts_in=1000)))
     await trio.sleep(60)
     assert 10 < len(bad.starts) < 25  # The delay levels off at 5 s.
+
+
+async def test_generator_runs_in_thread_unless_it_needs_the_loop():
+    def blocking(_local):
+        yield f"t{get_ident()}@h"
+
+    def with_clock(local):
+        trio.current_time()
+        yield from blocking(local)
+
+    assert (await discover(blocking, LOCAL)).nodes.isdisjoint(blocking(LOCAL))
+    assert (await discover(with_clock, LOCAL)).nodes == {*blocking(LOCAL)}
 
 
 async def test_sync_strategy_runs_in_thread():
