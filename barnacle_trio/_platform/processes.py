@@ -8,7 +8,8 @@ import signal
 import stat
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -52,6 +53,33 @@ def after_fork_in_child(callback: Callable[[], object]) -> None:
     """Call ``callback`` in each forked child process, if this system can fork."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=callback)
+
+
+def set_signal_handlers(handlers: Mapping[signal.Signals, Any]) -> None:
+    """Install handlers. None, which `signal.getsignal` returns for C code, means the default."""
+    for number, handler in handlers.items():
+        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+def set_signal_handlers_after_fork(handlers: Mapping[signal.Signals, Any]) -> None:
+    """Install these handlers in each child that this process forks, if this system can fork."""
+    if sys.platform != "win32":
+        forking_thread = threading.local()
+        parent = os.getpid()
+
+        # Python discards the signals that a child catches before its fork hooks have run.
+        def block() -> None:
+            forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, handlers)
+
+        def unblock() -> None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, forking_thread.mask)
+
+        def set_in_child() -> None:
+            if os.getppid() == parent:  # A grandchild keeps the handlers of the child.
+                set_signal_handlers(handlers)
+            unblock()
+
+        os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=set_in_child)
 
 
 def open_file_limit() -> int | None:

@@ -29,7 +29,7 @@ def check_not_finalizing() -> None:
 
 def check_host() -> None:
     """Raise or warn if a client that starts now would not work."""
-    library = _green_thread_library()
+    library = green_thread_library()
     if library is not None:
         raise ConfigurationError(
             f"blocking.Client does not support {library}, which has patched the standard library: "
@@ -53,7 +53,7 @@ def check_host() -> None:
     _started_in[:] = [os.getpid()]
 
 
-def _green_thread_library() -> str | None:
+def green_thread_library() -> str | None:
     """Return the library that has taken away the threads or the selector that Trio needs."""
     has_selector = sys.platform == "win32" or hasattr(select, "epoll") or hasattr(select, "kqueue")
 

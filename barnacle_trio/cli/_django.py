@@ -2,55 +2,49 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Iterator
+import logging
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial, update_wrapper
+from functools import cache
 from typing import Any
 
-from barnacle_trio._execution.process_executor import InProcess
+import trio
+
 from barnacle_trio._execution.process_pool import INITIALIZERS
-from barnacle_trio._remote.handler import Handler
+from barnacle_trio._util.environment import read_variable
+
+logger = logging.getLogger("barnacle_trio.cli")
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 
 
 def set_up() -> None:
-    """Set Django up in this process, and in each worker process that it starts from now on."""
     import django
 
     django.setup()
-    INITIALIZERS.append(django.setup)
 
 
-def with_fresh_connections(handler: Handler) -> Handler:
-    """Make a plain handler treat database connections as Django does around a request."""
-    if isinstance(handler, InProcess):
-        in_process = InProcess(partial(_call, handler.function))
-        in_process.__qualname__ = handler.__qualname__
-        return in_process
-    if inspect.iscoroutinefunction(handler) or inspect.isasyncgenfunction(handler):
-        return handler  # Connections belong to threads, and async code has none of its own.
-
-    def call(request: Any) -> Any:
-        return _call(handler, request)
-
-    return update_wrapper(call, handler)
+def is_in_use() -> bool:
+    """Return whether Django has settings, from this command or from the user's code."""
+    conf = sys.modules.get("django.conf")
+    if conf is None:
+        return False
+    return bool(conf.settings.configured) or read_variable(SETTINGS_VARIABLE) is not None
 
 
-def _call(handler: Handler, request: Any) -> Any:
-    with _fresh_connections():
-        result = handler(request)
-    return _iterate(result) if inspect.isgenerator(result) else result
+def prepare_processes() -> None:
+    """Set Django up in each new worker process, if it is set up in this one."""
+    import django
+    from django.apps import apps
 
-
-def _iterate(items: Iterator[Any]) -> Iterator[Any]:
-    with _fresh_connections():
-        yield from items
+    if apps.ready and read_variable(SETTINGS_VARIABLE) is not None:
+        INITIALIZERS.append(django.setup)
 
 
 @contextmanager
-def _fresh_connections() -> Iterator[None]:
+def fresh_connections() -> Iterator[None]:
+    """Treat this thread's database connections as Django does around a request."""
     from django.db import close_old_connections, reset_queries
 
     reset_queries()
@@ -59,3 +53,31 @@ def _fresh_connections() -> Iterator[None]:
         yield
     finally:
         close_old_connections()
+
+
+def report_use_in_loop() -> None:
+    """Log an error when Trio's thread uses a database. Django's own guard detects only asyncio."""
+    from django.db import connections
+    from django.db.backends.signals import connection_created
+
+    def on_connection(**_details: object) -> None:
+        if trio.lowlevel.in_trio_task():
+            _log_use_in_loop()
+
+    def on_query(execute: Callable[..., Any], *args: Any) -> Any:
+        on_connection()
+        return execute(*args)
+
+    connection_created.connect(on_connection, weak=False)
+    for connection in connections.all(initialized_only=True):  # An import may have opened one.
+        connection.execute_wrappers.append(on_query)
+
+
+@cache
+def _log_use_in_loop() -> None:
+    logger.error(
+        "an async function uses Django's database connection in the event loop's thread. All async "
+        "calls share that connection, so one call's rollback can erase another's writes. Use the "
+        "ORM in a plain `def`, or use its async methods with --loop asyncio",
+        stack_info=True,
+    )

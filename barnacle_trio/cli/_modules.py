@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-import traceback
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from itertools import dropwhile
+from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeAlias
 
 from barnacle_trio import ConfigurationError, RemoteFunction
+from barnacle_trio._errors import leaf_exceptions
 from barnacle_trio._formatting import shorten
 from barnacle_trio._remote.function import definition_of, is_wrapper, serve_options_of
+from barnacle_trio._util.asyncio_advice import add_asyncio_advice
+from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, package_of
+from barnacle_trio._util.user_code import Contained
 from ._console import CommandError
 
 Function: TypeAlias = RemoteFunction[..., Any]
+
+_MACHINERY = {*FRAMEWORK_PACKAGES, "contextlib", "importlib"}
 
 
 def check_target(target: str) -> None:
@@ -29,44 +35,70 @@ def check_target(target: str) -> None:
         )
 
 
-def load_functions(targets: Iterable[str]) -> list[Function]:
-    """Import each ``MODULE[:FUNCTION]``, and return the functions to serve, one for each name."""
+def load_functions(targets: Iterable[str], *, may_be_empty: str = "") -> list[Function]:
+    """Import each ``MODULE[:FUNCTION]``, and return the functions to serve, one for each name.
+
+    Each module must have some, except the one that is named ``may_be_empty``.
+    """
     by_name: dict[str, list[Function]] = {}
     for target in targets:
         module_name, _, attribute = target.partition(":")
-        module = _import(module_name)
-        for function in [_get_function(module, attribute)] if attribute else _own_functions(module):
+        module = import_user_module(module_name)
+        functions = [_get_function(module, attribute)] if attribute else _own_functions(module)
+        if not functions and module_name != may_be_empty:
+            raise _no_functions_error(module)
+        for function in functions:
             by_name.setdefault(function.name, []).append(function)
     return [_choose(copies) for _name, copies in sorted(by_name.items())]
 
 
 @contextmanager
-def reporting_user_errors(action: str) -> Iterator[None]:
-    """Print the traceback of an exception from the user's code, and raise `CommandError`."""
+def reporting_user_errors(summary: str, *, in_worker: bool = False) -> Iterator[None]:
+    """Print the traceback of an exception from the user's code, and raise `CommandError`.
+
+    ``in_worker`` says that the code runs in the worker's event loop, which may be the wrong one.
+    """
     try:
         yield
-    except (Exception, SystemExit) as error:
-        report = traceback.TracebackException.from_exception(error)
+    except (Exception, SystemExit, BaseExceptionGroup) as caught:
+        error = caught.error if isinstance(caught, Contained) else caught
+        add_asyncio_advice(error, in_worker=in_worker)
+
         # Without this, most of the traceback would show this command and Python's import system.
-        report.stack[:] = dropwhile(_is_machinery, report.stack)
-        report.print()
-        raise CommandError(f"cannot {action}: {type(error).__name__}: {error}") from error
+        trace = error.__traceback__
+        while trace is not None and package_of(trace.tb_frame) in _MACHINERY:
+            trace = trace.tb_next
+        # Error trackers such as Sentry learn of a program's crash through this hook.
+        sys.excepthook(type(error), error.with_traceback(trace), trace)
+
+        causes = (f"{type(leaf).__name__}: {leaf}" for leaf in leaf_exceptions(error))
+        raise CommandError(f"{summary}: {'; '.join(causes)}") from error
 
 
-def _is_machinery(frame: traceback.FrameSummary) -> bool:
-    return frame.filename == __file__ or "importlib" in frame.filename
-
-
-def _import(name: str) -> ModuleType:
-    with reporting_user_errors(f"import {name}"):
+def import_user_module(name: str) -> ModuleType:
+    with reporting_user_errors(f"cannot import {name}"):
         try:
             return import_module(name)
         except ModuleNotFoundError as error:
-            if not f"{name}.".startswith(f"{error.name}."):  # The module lacks a dependency.
+            missing = str(error.name)
+            if not f"{name}.".startswith(f"{missing}."):  # The module lacks a dependency.
                 raise
-    raise ConfigurationError(
-        f"there is no module {shorten(name)}: run this command in the directory that contains it"
-    )
+
+    parent_name, _, last = missing.rpartition(".")
+    parent = sys.modules.get(parent_name)
+    if parent is None:
+        advice = "run this command in the directory that contains it"
+    elif last in _module_functions(parent):
+        advice = f"for the function {last}, write {parent_name}:{last}"
+    else:
+        advice = f"{parent_name} has no submodule {last} ({_origin(parent)})"
+    raise ConfigurationError(f"there is no module {shorten(name)}: {advice}")
+
+
+def _origin(module: ModuleType) -> str:
+    """Name a module's file, which may not be the one that the user means."""
+    path = getattr(module, "__file__", None) or ", ".join(getattr(module, "__path__", ()))
+    return f"imported from {path}" if path else "built into Python"
 
 
 def _module_functions(module: ModuleType) -> dict[str, Function]:
@@ -82,27 +114,34 @@ def _get_function(module: ModuleType, attribute: str) -> Function:
     functions = _module_functions(module)
     if attribute not in functions:
         raise ConfigurationError(
-            f"{module.__name__} has no function {attribute} that is decorated with @remote "
-            f"(it has: {', '.join(functions) or 'none'})"
+            f"{module.__name__}, {_origin(module)}, has no function {attribute} that is decorated "
+            f"with @remote (it has: {', '.join(functions) or 'none'})"
         )
     return functions[attribute]
 
 
 def _own_functions(module: ModuleType) -> list[Function]:
-    functions = _module_functions(module)
-    own = [
+    return [
         function
-        for function in functions.values()
+        for function in _module_functions(module).values()
         if function.__module__ == module.__name__ or _is_implemented(function)
     ]
-    if own:
-        return own
 
-    advice = "decorate a function with @remote"
-    if functions:
-        example = f"{module.__name__}:{next(iter(functions))}"
-        advice = f"to serve one that it imports, name it, as in {example}"
-    raise ConfigurationError(f"{module.__name__} defines no remote functions: {advice}")
+
+def _no_functions_error(module: ModuleType) -> ConfigurationError:
+    name = module.__name__
+    imported = next(iter(_module_functions(module)), None)
+    own_file = Path(*name.split(".")).with_suffix(".py").absolute()
+
+    if own_file.exists() and str(own_file) != getattr(module, "__file__", None):
+        advice = f"rename {own_file}, which is hidden by another module of that name"
+    elif imported is not None:
+        advice = f"to serve one that it imports, name it, as in {name}:{imported}"
+    elif hasattr(module, "__path__"):
+        advice = f"it is a package, so name the module that has them, as in {name}.MODULE"
+    else:
+        advice = "decorate a function with @remote"
+    return ConfigurationError(f"{name} defines no remote functions: {advice} ({_origin(module)})")
 
 
 def _is_implemented(function: Function) -> bool:

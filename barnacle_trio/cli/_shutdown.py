@@ -8,20 +8,28 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from queue import SimpleQueue
+from typing import Any, TypeAlias
 
 import trio
 
 from barnacle_trio._execution.running import RunningCall
+from barnacle_trio._platform.processes import set_signal_handlers, set_signal_handlers_after_fork
 from barnacle_trio._remote.protocol import NAME_PREFIX, STREAM_JOB_PREFIX
-from ._console import FAILED, STDERR, handled_signals
+from ._console import FAILED, STDERR, describe_failure, handled_signals
 
 logger = logging.getLogger("barnacle_trio.cli")
 
 EXIT_DELAY = 4.0  # seconds from the end of the grace period until the process is ended by force
-LAST_RESORT_DELAY = 4.5  # the same, for a process in which no Python code can run any more
+LIFESPAN_EXIT_DELAY = 5.0  # seconds that are added to it for leaving a lifespan
+LAST_RESORT_DELAY = 0.5  # seconds that are added if no Python code can run any more
+# Signals within this many seconds count as one. A wrapper such as `uv run` forwards a signal that
+# the whole process group has received already.
+REPEATED_SIGNAL_SECONDS = 0.25
+
+Handlers: TypeAlias = Mapping[signal.Signals, Any]
 
 
 class Shutdown:
@@ -29,49 +37,97 @@ class Shutdown:
 
     The first signal sets ``requested``, and starts the clock. The second one ends the process. Both
     work while a function blocks the event loop, and after the loop has ended, which is why this
-    uses a thread and not `trio.open_signal_receiver`.
+    uses a thread and not `trio.open_signal_receiver`. Forked children get ``program_handlers``.
 
     Attributes:
       running: the calls of the node, which are named if the process is ended by force.
+      lifespan: the name of the lifespan while it runs, for the same purpose.
     """
 
-    def __init__(self, grace: float) -> None:
+    def __init__(self, grace: float, program_handlers: Handlers, *, has_lifespan: bool) -> None:
         self.requested = trio.Event()
         self.running: Iterable[RunningCall] = ()
-        self._grace = grace
+        self.lifespan: str | None = None
+        self.grace = grace
+        self._exit_delay = EXIT_DELAY + (LIFESPAN_EXIT_DELAY if has_lifespan else 0)
         self._token = trio.lowlevel.current_trio_token()
         self._requests: SimpleQueue[None] = SimpleQueue()  # Signal handlers may call `put`.
-        self._has_signal = False
+        self._first_signal_at: float | None = None
 
         threading.Thread(target=self._enforce, name="barnacle shutdown", daemon=True).start()
-        for number in handled_signals():
-            signal.signal(number, self._on_signal)
+        self._handlers = dict.fromkeys(program_handlers, self._on_signal)
+        set_signal_handlers(self._handlers)
+        set_signal_handlers_after_fork(program_handlers)
 
     def request(self) -> None:
         """Start the shutdown, unless it has started."""
         self._requests.put(None)
 
+    def restore_handlers(self) -> None:
+        """Take back the signals for which the user's code has installed handlers meanwhile."""
+        warn_about_new_handlers(self._handlers)
+        set_signal_handlers(self._handlers)
+
+    async def cancel_start(self, scope: trio.CancelScope, has_started: Callable[[], bool]) -> None:
+        """Wait for the request, and cancel ``scope`` if its work has not started by then."""
+        await self.requested.wait()
+        if not has_started():
+            scope.cancel("stopped while starting")
+
     def _on_signal(self, number: int, _frame: object) -> None:
-        if self._has_signal:
+        now = time.monotonic()
+        if self._first_signal_at is None:
+            self._first_signal_at = now
+            self.request()
+        elif now - self._first_signal_at > REPEATED_SIGNAL_SECONDS:
             os._exit(128 + number)
-        self._has_signal = True
-        self.request()
 
     def _enforce(self) -> None:
         self._requests.get()
+        seconds = self.grace + self._exit_delay
         # This timer needs neither the interpreter lock nor the locks of the log handlers.
-        faulthandler.dump_traceback_later(self._grace + LAST_RESORT_DELAY, exit=True, file=STDERR)
+        faulthandler.dump_traceback_later(seconds + LAST_RESORT_DELAY, exit=True, file=STDERR)
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self.requested.set)
 
-        time.sleep(self._grace + EXIT_DELAY)
-        stuck = dict.fromkeys(map(_describe, self.running))
+        time.sleep(seconds)
+        stuck = list(dict.fromkeys(map(_describe, self.running)))
+        if self.lifespan is not None:
+            stuck.append(f"the lifespan {self.lifespan}")
         logger.error(
             "exiting by force, %g s after the grace period. Still running: %s",
-            EXIT_DELAY,
+            self._exit_delay,
             ", ".join(stuck) or "a thread or an exit handler of the program",
         )
         os._exit(FAILED)
+
+
+def stop_handlers() -> Handlers:
+    """Return the current handler of each signal that stops a worker."""
+    return {number: signal.getsignal(number) for number in handled_signals()}
+
+
+def warn_about_new_handlers(expected: Handlers) -> None:
+    for number, handler in stop_handlers().items():
+        if callable(handler) and handler != expected.get(number):
+            logger.warning(
+                "the program's handler for %s will not run, because the worker drains on that "
+                "signal. Put cleanup code after the `yield` of a --lifespan",
+                number.name,
+            )
+
+
+@contextmanager
+def limiting_exit_after_error() -> Iterator[None]:
+    """If the block fails, end the process even if Python would wait for a thread of the program."""
+    try:
+        yield
+    except BaseException as error:
+        code, _message = describe_failure(error)
+        timer = threading.Timer(EXIT_DELAY, os._exit, [code])
+        timer.daemon = True
+        timer.start()
+        raise
 
 
 def _describe(call: RunningCall) -> str:

@@ -1,8 +1,10 @@
 """Functions for the tests of `barnacle serve` and `barnacle call`."""
 
 import asyncio
+import multiprocessing
 import os
 import re
+import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -112,6 +114,22 @@ def move_from_thread(point: Point) -> Point:
 @remote
 def leave_thread_behind() -> None:
     threading.Thread(target=threading.Event().wait, daemon=False).start()
+
+
+@remote
+async def signal_twice() -> None:
+    """Signal this process as its group and `uv run` do. In the main thread, each handler runs."""
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)
+
+
+@remote
+def terminate_child() -> int | None:
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
+    child.start()
+    child.terminate()
+    child.join()
+    return child.exitcode
 
 
 @remote

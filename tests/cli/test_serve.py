@@ -1,10 +1,10 @@
 """`barnacle serve`, as a real process that gets real signals."""
 
 import os
+import queue
 import re
 import signal
 import sys
-from contextlib import asynccontextmanager
 from textwrap import dedent
 
 import psutil
@@ -23,14 +23,17 @@ from barnacle_trio import (
     open_node,
 )
 from barnacle_trio.cli._modules import load_functions
+from barnacle_trio.cli._shutdown import REPEATED_SIGNAL_SECONDS
 from tests.blocking.programs import require_modules
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import (
     assert_fails,
     barnacle,
+    call_in_flight,
     command,
     environ,
+    output,
     running,
     serving,
     tls_flags,
@@ -44,35 +47,6 @@ from tests.support.tls_lab import Lab
 MODULE = served.__name__
 TOKEN = "t" * 32
 LOOPS = ["trio", "asyncio"]
-
-
-@pytest.fixture
-async def caller():
-    async with open_node(unique("caller"), cookie=COOKIE, hidden=True) as node:
-        yield node
-
-
-@pytest.fixture
-def gate(tmp_path):
-    """The file that the functions of `served` wait for."""
-    return tmp_path / "gate"
-
-
-@asynccontextmanager
-async def call_in_flight(caller, worker, function, gate):
-    """Start a call that waits for ``gate``. Its result or error ends up in the yielded list."""
-    outcome = []
-
-    async def call():
-        try:
-            outcome.append(await caller.run(function.options(node=worker.name), str(gate)))
-        except (ProcessDown, RemoteError) as error:
-            outcome.append(error)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(call)
-        worker.busy_pid = int((await worker.line("waiting in")).split()[-1])
-        yield outcome
 
 
 async def until_workers(node, function, names):
@@ -158,7 +132,10 @@ def test_decorator_above_remote_is_kept(write_modules):
         ("", "app", "app defines no remote functions: decorate"),
         ("from api import embed", "app", "as in app:embed"),
         ("from api import embed\ndef plain(): ...", "app:plain", r"\(it has: embed\)"),
-        ("", "app_typo.tasks", "there is no module"),
+        ("", "app_typo.tasks", "there is no module .* in the directory"),
+        ("", "api.embed", "write api:embed"),
+        ("", "email.typo", "email has no submodule typo .imported from .*__init__.py"),
+        ("", "email", "it is a package"),
         ("from api import *\na = embed.implement(int)\nb = embed.implement(str)", "app", "several"),
     ],
 )
@@ -166,6 +143,29 @@ def test_unusable_module(write_modules, source, target, message):
     write_modules(api=API, app=source)
     with pytest.raises(ConfigurationError, match=message):
         load_functions([target])
+
+
+async def test_hidden_module_is_named(tmp_path):
+    (tmp_path / "queue.py").touch()
+    async with running("serve", "queue", cwd=tmp_path) as worker:
+        result = await worker.end(None)
+    assert_fails(result, 2, f"rename {tmp_path / 'queue.py'}", queue.__file__)
+
+
+@pytest.mark.slow
+async def test_thread_cannot_keep_a_failed_import_alive(write_modules, tmp_path):
+    write_modules(app="import threading as t\nt.Thread(target=t.Event().wait).start()\n1 / 0")
+    async with running("serve", "app", cwd=tmp_path) as worker:
+        assert (await worker.end(None)).code == 1
+
+
+async def test_gevent_is_refused(write_modules, tmp_path):
+    require_modules("gevent")
+    write_modules(api=API, app="from gevent import monkey\nmonkey.patch_all()\nfrom api import *")
+    async with running("serve", "app:embed", cwd=tmp_path) as worker:
+        result = await worker.end(None)
+    assert result.code == 2
+    assert "does not support gevent" in result.err
 
 
 @pytest.mark.parametrize("line", ["import missing_dependency", "raise SystemExit(0)", "def ("])
@@ -181,6 +181,7 @@ async def test_import_error_shows_the_users_traceback(write_modules, tmp_path, l
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
+        ([], "expected a MODULE"),
         (["app/tasks.py"], "write app.tasks"),
         (["app:"], "expected MODULE or MODULE:FUNCTION"),
         # These are refused before the module is imported, or found to be missing.
@@ -191,7 +192,8 @@ async def test_import_error_shows_the_users_traceback(write_modules, tmp_path, l
         (["app", "--name", "no_host"], "no_host"),
         (["app", "--page", "4370"], "HOST:PORT"),
         (["app", "--page", "example.org:80"], "an IP address"),
-        (["app", "--page", "0.0.0.0:4370"], "set BARNACLE_PAGE_TOKEN"),
+        # The module might have set the token.
+        ([MODULE, "--page", "0.0.0.0:4370"], "set BARNACLE_PAGE_TOKEN"),
         ([MODULE, "--max-concurrent", "typo=2"], "which is not served"),
     ],
 )
@@ -225,6 +227,26 @@ async def test_environment_sets_name_and_strategy():
         async with serving(MODULE, env=env):
             await listed.nodes.wait_value(frozenset({name}))
             assert not other.nodes.value
+
+
+async def test_module_may_set_variables(write_modules, tmp_path):
+    async with open_node(unique("listed"), cookie=COOKIE, hidden=True) as listed:
+        variables = {"BARNACLE_STRATEGY": f"epmd:{listed.name}", "BARNACLE_PAGE_TOKEN": TOKEN}
+        write_modules(api=API, app=f"import os\nfrom api import *\nos.environ |= {variables}")
+        async with serving("app:embed", "--page", "127.0.0.1:0", "-v", cwd=tmp_path) as worker:
+            port = int((await worker.line("the page is at")).rpartition(":")[2])
+            assert (await ask(port, "/metrics")).status == 401
+            await worker.wait(lambda: listed.name in worker.err)
+
+
+async def test_module_may_change_the_directory(write_modules, tmp_path):
+    write_modules(api=API, app="import os\nfrom api import *\nos.chdir('/')")
+    async with open_node(unique("listed"), cookie="another cookie") as listed:
+        (tmp_path / "cookie").write_text("another cookie")
+        (tmp_path / "nodes").write_text(listed.name)
+        options = ("--cookie-file", "cookie", "--strategy", "node-file:nodes")
+        async with serving("app:embed", *options, cwd=tmp_path) as worker:
+            await listed.nodes.wait_value(frozenset({worker.name}))
 
 
 @pytest.mark.slow
@@ -293,6 +315,88 @@ async def test_module_may_configure_logging(write_modules, tmp_path):
     assert all(line.startswith("mine: ") for line in result.err.splitlines())
 
 
+async def log_of(write_modules, folder, setup, call=""):
+    """Return the standard error of a worker whose module has ``setup``, after running ``call``."""
+    write_modules(
+        app=f"""
+        import logging, logging.config
+        log = logging.getLogger("shop")
+        {setup}
+        @remote(name="run")
+        def run():
+            {call}
+            log.warning("order placed")
+        """
+    )
+    async with serving("app", "-v", cwd=folder) as worker:
+        await output("call", "run", "--node", worker.name)
+        return (await worker.end()).err
+
+
+async def test_dict_config_does_not_silence_the_library(write_modules, tmp_path):
+    config = {
+        "version": 1,
+        "formatters": {"mine": {"format": "mine: %(message)s"}},
+        "handlers": {"mine": {"class": "logging.StreamHandler", "formatter": "mine"}},
+        "root": {"handlers": ["mine"]},
+    }
+    log = await log_of(write_modules, tmp_path, f"logging.config.dictConfig({config})")
+    assert re.search("^mine: .*is leaving", log, re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("setup", "call", "prefix"),
+    [
+        ("log.addHandler(logging.StreamHandler())", "", ""),
+        ("", "logging.basicConfig(format='mine: %(message)s')", "mine: "),
+        ("log.addHandler(logging.NullHandler())", "logging.info('ignored')", r"\d.* shop: "),
+        ("h = logging.StreamHandler(); h.setLevel('ERROR'); log.addHandler(h)", "", r"\d.* shop: "),
+    ],
+)
+async def test_record_is_printed_once(write_modules, tmp_path, setup, call, prefix):
+    log = await log_of(write_modules, tmp_path, setup, call)
+    [line] = [line for line in log.splitlines() if "order placed" in line]
+    assert re.fullmatch(f"{prefix}order placed", line)
+    assert "is leaving" in log
+
+
+async def test_control_characters_stay_text(write_modules, tmp_path):
+    write_modules(
+        app=r"""
+        import logging
+        @remote(name="red\x1b[31m")
+        def red(): ...
+        @remote
+        def parse(): logging.error("cannot parse %s", "\x1b[32m\nFORGED")
+        """
+    )
+    async with serving("app", cwd=tmp_path) as worker:
+        await output("call", "parse", "--node", worker.name)
+        result = await worker.end()
+    assert r"red\x1b[31m" in result.out
+    assert result.err.endswith("cannot parse \\x1b[32m\n  FORGED\n")
+
+
+async def test_nothing_is_imported_while_the_node_is_open(write_modules, tmp_path):
+    write_modules(
+        app="""
+        import sys
+        from barnacle_trio._node import watchdog
+
+        def report(event, arguments):
+            if event == "import" and watchdog._monitors:
+                print(arguments[0], file=sys.stderr)
+
+        sys.addaudithook(report)
+        @remote
+        def nothing(): ...
+        """
+    )
+    async with serving("app", "--page", "127.0.0.1:0", cwd=tmp_path) as worker:
+        log = (await worker.end()).err
+    assert not log, log
+
+
 # The page
 
 
@@ -319,7 +423,7 @@ async def test_page_metrics_and_readiness(caller, gate):
 
 async def test_short_token_is_refused():
     env = environ(BARNACLE_PAGE_TOKEN="hunter2")
-    result = await barnacle("serve", "app", "--page", "localhost:0", env=env)
+    result = await barnacle("serve", MODULE, "--page", "localhost:0", env=env)
     assert_fails(result, 2, "BARNACLE_PAGE_TOKEN", "32 characters")
     assert "hunter2" not in result.err
 
@@ -429,7 +533,32 @@ async def test_second_signal_ends_the_process(caller, gate, loop):
     ):
         send_signal(worker.process, STOP_SIGNAL)
         await worker.line("leaving")
+        await trio.sleep(REPEATED_SIGNAL_SECONDS)
         assert (await worker.end(signal.SIGINT)).code == 130
+
+
+@needs_posix("a process that signals itself")
+async def test_forwarded_signal_counts_once(caller):
+    async with serving(MODULE) as worker:
+        await caller.run(served.signal_twice.options(node=worker.name))
+        assert (await worker.end(None)).code == 0
+
+
+@needs_posix("fork")
+@pytest.mark.parametrize("loop", LOOPS)
+async def test_forked_child_can_be_terminated(caller, loop):
+    async with serving(MODULE, "--loop", loop) as worker:
+        assert await caller.run(served.terminate_child.options(node=worker.name)) == -signal.SIGTERM
+
+
+async def test_warns_that_the_programs_handler_will_not_run(write_modules, tmp_path):
+    write_modules(
+        api=API, app="from api import *\nfrom signal import *\nsignal(SIGTERM, lambda *_: None)"
+    )
+    async with serving("app:embed", cwd=tmp_path) as worker:
+        result = await worker.end()
+    assert result.code == 0
+    assert re.fullmatch(".*handler for SIGTERM will not run.*--lifespan\n", result.err)
 
 
 async def test_drains_although_its_output_is_closed(caller, gate):

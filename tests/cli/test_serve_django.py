@@ -71,6 +71,38 @@ with open_client(count_tables) as client:
         assert (await program.end(None)).out == "0\n0\n"
 
 
+OWN_SETUP = f"""
+import os, django
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "{SITE}.settings")
+django.setup()
+
+from barnacle_trio import remote
+from django.db import connection
+
+@remote
+def was_open() -> bool:
+    result = connection.connection is not None
+    connection.ensure_connection()
+    return result
+
+@remote
+async def in_loop() -> None:
+    connection.cursor().execute("SELECT 1")
+"""
+
+
+@pytest.mark.parametrize("at_import", ["", "connection.ensure_connection()"])
+async def test_module_sets_django_up_and_uses_it_in_the_loop(server, tmp_path, at_import):
+    (tmp_path / "shop.py").write_text(OWN_SETUP + at_import)
+    await server.ensure_running()
+    async with serving("shop", env=environ(CONN_MAX_AGE="0"), cwd=tmp_path) as worker:
+        assert [await output("call", "was_open") for _ in range(2)] == ["false\n"] * 2
+        assert worker.err == ""
+        await output("call", "in_loop")
+        await output("call", "in_loop")
+        assert (await worker.end()).err.count("All async calls share that connection") == 1
+
+
 async def test_missing_settings():
     require_modules("django")
     result = await barnacle("serve", "app", env=environ(DJANGO_SETTINGS_MODULE="no_settings"))

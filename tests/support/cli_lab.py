@@ -19,6 +19,7 @@ from functools import cache
 
 import trio
 
+from barnacle_trio import ProcessDown, RemoteError
 from tests.support.beam import COOKIE
 from tests.support.platforms import LINUX, WINDOWS
 from tests.support.process import PYTHON, ROOT, Program, run_program
@@ -161,6 +162,23 @@ async def serving(*arguments, **options):
     async with running("serve", *arguments, **options) as worker:
         worker.name = (await worker.line(" serves ")).split()[1]
         yield worker
+
+
+@asynccontextmanager
+async def call_in_flight(caller, worker, function, gate):
+    """Start a call that waits for ``gate``. Its result or error ends up in the yielded list."""
+    outcome = []
+
+    async def call():
+        try:
+            outcome.append(await caller.run(function.options(node=worker.name), str(gate)))
+        except (ProcessDown, RemoteError) as error:
+            outcome.append(error)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call)
+        worker.busy_pid = int((await worker.line("waiting in")).split()[-1])
+        yield outcome
 
 
 async def barnacle(*arguments, env=None):

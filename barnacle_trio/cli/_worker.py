@@ -1,0 +1,165 @@
+"""The worker of ``barnacle serve``: a node that serves functions until a signal, and drains."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+import trio
+
+from barnacle_trio import ConfigurationError, Node, open_barnacle
+from barnacle_trio._errors import printable
+from barnacle_trio._node.node import runtime_of, serving_of
+from barnacle_trio._util.anonymous_names import release_basename, reserve_basename
+from barnacle_trio._util.background import open_background
+from . import _console as console
+from . import _django as django
+from ._lifespan import Lifespan
+from ._modules import Function
+from ._shutdown import Handlers, Shutdown
+from ._worker_log import WorkerLog
+from ._worker_settings import WorkerSettings
+
+if TYPE_CHECKING:
+    from barnacle_trio.aio._guest import GuestRun
+
+OUTPUT_TIMEOUT = 0.5  # seconds for which a stalled reader of standard output delays the worker
+
+
+@dataclass
+class ModuleWorker:
+    """Serves the ``functions`` of the user's modules, and those that the ``lifespan`` yields.
+
+    ``program_handlers`` are the signal handlers that the program had before its event loop.
+    """
+
+    functions: Sequence[Function]
+    lifespan: Lifespan | None
+    settings: WorkerSettings
+    log: WorkerLog
+    program_handlers: Handlers
+    _is_serving: bool = False
+
+    async def run(self, guest: GuestRun | None = None) -> None:
+        """Run the worker. With a ``guest``, the user's async code runs in its asyncio loop."""
+        self._guest = guest
+        self._basename = reserve_basename("worker")  # for a node that is given no name
+        self._shutdown = Shutdown(
+            self.settings.grace, self.program_handlers, has_lifespan=self.lifespan is not None
+        )
+        try:
+            if self.lifespan is None:
+                await self._run_node(self.functions)
+            else:
+                await self.lifespan.run(self._run_in_lifespan, self._shutdown, guest)
+        finally:
+            self._shutdown.request()
+            release_basename(self._basename)
+
+    async def _run_in_lifespan(self, yielded: Sequence[Function]) -> None:
+        # A lifespan may have done whatever a module does when it is imported.
+        self.log.configure()
+        self._shutdown.restore_handlers()
+
+        names = {function.name for function in yielded}
+        functions = [*yielded, *(other for other in self.functions if other.name not in names)]
+        if not functions:
+            raise ConfigurationError(
+                "there is nothing to serve: yield a list of remote functions from the lifespan, or "
+                "name a MODULE that defines some"
+            )
+        await self._run_node(sorted(functions, key=lambda function: function.name))
+
+    async def _run_node(self, functions: Sequence[Function]) -> None:
+        settings = self.settings
+        functions = settings.apply_limits(functions)
+        strategy = settings.strategy()
+        token = settings.page_token()
+        if not settings.has_strategy:
+            self.log.ignore_being_alone()
+
+        # Once the node is open, it would report these imports for blocking its event loop.
+        import_module("barnacle_trio._remote.serving")
+        import_module("barnacle_trio._conversion.registry")
+        if settings.page_address is not None:
+            import_module("barnacle_trio.page._server")
+
+        async with trio.open_nursery() as starting:
+            # A node may wait for minutes until its predecessor has released the name.
+            starting.start_soon(
+                self._shutdown.cancel_start, starting.cancel_scope, lambda: self._is_serving
+            )
+            async with (
+                await settings.node_flags().open(f"{self._basename}@127.0.0.1") as node,
+                open_barnacle(strategy, node) as barnacle,
+                open_background("the worker") as nursery,
+            ):
+                self._shutdown.running = runtime_of(node).executors.running
+                url = await self._start_page(nursery, node, token)
+                await nursery.start(self._serve_functions, node, functions)
+                await self._serve_until_stopped(node, functions, url)
+
+                grace = settings.grace
+                nursery.start_soon(_announce, f"leaving: running calls have {grace:g} s to finish")
+                await barnacle.drain(grace)
+                await _announce("left")
+
+    async def _start_page(self, nursery: trio.Nursery, node: Node, token: str | None) -> str | None:
+        """Serve the page in a nursery, and return its URL, or None without ``--page``."""
+        if self.settings.page_address is None:
+            return None
+        from barnacle_trio.page._server import page_of
+
+        host, port = self.settings.page_address
+        site = page_of(node)
+        site.is_ready = lambda: self._is_serving and not self._shutdown.requested.is_set()
+        port = await nursery.start(partial(site.serve, host=host, port=port, token=token))
+        return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
+
+    async def _serve_functions(  # noqa: ASYNC128 - task_status is forwarded
+        self, node: Node, functions: Sequence[Function], *, task_status: trio.TaskStatus[None]
+    ) -> None:
+        loop = None
+        if self._guest is not None:
+            from barnacle_trio.aio._objects import wrap
+
+            loop = self._guest.loop
+            wrap(node, self._guest)  # creates the proxy that `current_node` returns on asyncio
+
+        around = None
+        if django.is_in_use():
+            around = django.fresh_connections
+            django.prepare_processes()
+            if loop is None:
+                django.report_use_in_loop()
+
+        server = runtime_of(node).function_server
+        with serving_of(node).as_current():
+            await server.serve(functions, loop=loop, around=around, task_status=task_status)
+        self._shutdown.request()  # The program may have drained the node itself.
+
+    async def _serve_until_stopped(
+        self, node: Node, functions: Sequence[Function], page_url: str | None
+    ) -> None:
+        self._is_serving = True
+        try:
+            names = ", ".join(function.name for function in functions)
+            await _announce(f"{node.name} serves {names} (pid {os.getpid()})")
+            if page_url is not None:
+                await _announce(f"the page is at {page_url}")
+            await self._shutdown.requested.wait()
+        finally:
+            self._shutdown.request()  # After a crash, too, a stuck function must not keep us here.
+
+
+async def _announce(text: str) -> None:
+    """Print a line if possible. Ctrl-C also ends the reader in ``barnacle serve | tee log``."""
+    now = console.format_time(datetime.now(UTC).astimezone())
+    with suppress(OSError), trio.move_on_after(OUTPUT_TIMEOUT):
+        await console.write(f"{now}  {printable(text)}")

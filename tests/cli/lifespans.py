@@ -1,0 +1,120 @@
+"""Lifespans for the tests of `barnacle serve`. They work on Trio and on asyncio."""
+
+import asyncio
+import logging.config
+import signal
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from barnacle_trio import remote
+from tests.cli import served
+
+tenant = ContextVar("tenant", default="unset")
+
+
+async def sleep(seconds):
+    await (trio if trio.lowlevel.in_trio_task() else asyncio).sleep(seconds)
+
+
+@remote
+def search() -> str:
+    return "declaration"
+
+
+@remote
+def tenant_in_thread() -> str:
+    return tenant.get()
+
+
+async def query(pool):
+    await sleep(0)
+    return f"{pool} for {tenant.get()}"
+
+
+@asynccontextmanager
+async def lifespan():
+    tenant.set("ann")
+    await sleep(0)
+    print("opened")
+    yield [search.implement(partial(query, "pool")), served.wait_in_thread]
+    await sleep(0)
+    print("closed")
+
+
+@asynccontextmanager
+async def crashing():
+    """A task fails when the file `crash` appears."""
+
+    async def crash():
+        while not Path("crash").exists():  # noqa: ASYNC240 - it runs on either loop
+            await sleep(0.01)
+        raise KeyError("lost the broker")
+
+    if trio.lowlevel.in_trio_task():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(crash)
+            yield
+    else:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(crash())
+            yield
+
+
+@asynccontextmanager
+async def failing_start():
+    raise SystemExit("no database")
+    yield
+
+
+@asynccontextmanager
+async def for_asyncio():
+    await asyncio.sleep(1)
+    yield
+
+
+@asynccontextmanager
+async def failing_exit():
+    yield served.move
+    raise KeyError("cannot flush")
+
+
+@asynccontextmanager
+async def slow_start():
+    try:
+        print("connecting")
+        await sleep(600)
+    finally:
+        print("cancelled")
+    yield
+
+
+@asynccontextmanager
+async def slow_exit():
+    yield
+    print("closing")
+    await sleep(600)
+
+
+@asynccontextmanager
+async def configuring():
+    logging.config.dictConfig({"version": 1})
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    yield
+
+
+@asynccontextmanager
+async def with_state():
+    yield {"pool": None}
+
+
+@asynccontextmanager
+async def for_fastapi(app):
+    yield
+
+
+async def undecorated():
+    yield
