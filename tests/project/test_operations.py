@@ -11,10 +11,11 @@ import yaml
 
 from barnacle_trio import ConnectError, open_node
 from barnacle_trio.distribution._connections.tls import RELOAD_INTERVAL
+from tests.blocking.programs import require_modules
 from tests.cli import served
 from tests.lab.network import open_lan
 from tests.support.beam import COOKIE, unique
-from tests.support.cli_lab import barnacle, command, environ, serving, tls_flags
+from tests.support.cli_lab import barnacle, command, environ, output, running, serving, tls_flags
 from tests.support.kube_server import open_namespace
 from tests.support.page_client import ask
 from tests.support.pages import blocks
@@ -30,6 +31,14 @@ from barnacle_trio import remote
 @remote
 def greet(name: str) -> str:
     return f"Hello, {name}"
+"""
+RECIPE_PRELUDE = """
+import asyncio
+from collections.abc import Iterator
+from contextlib import asynccontextmanager
+
+async def refresh_cache():
+    print("refreshed")
 """
 FORWARDER = """
 import sys, trio
@@ -73,11 +82,59 @@ def test_systemd_accepts_the_units(tmp_path):
     assert str(tmp_path) not in result.stderr  # Unknown keys are only warnings.
 
 
-async def test_command_of_the_systemd_unit(shop):
-    line = re.search(r"barnacle serve (.*)", texts("ini")[0])[1]
-    arguments = line.replace("%i", "1").replace("10.0.0.7", "127.0.0.1").split()
-    async with serving(*arguments, cwd=shop) as worker:
-        assert (worker.name, (await worker.end()).code) == ("shop1@127.0.0.1", 0)
+async def test_commands_of_the_systemd_units_come_back(shop, port):
+    unit = texts("ini")[0].replace("%i", "1").replace("10.0.0.7", "127.0.0.1")
+    arguments = re.search("barnacle serve (.*)", unit)[1].split()
+    variables = (word.split("=") for word in shlex.split(re.search("Environment=(.*)", unit)[1]))
+    env = environ(**dict(variables), ERL_EPMD_PORT=str(port))
+
+    async with running("serve", *arguments, env=env, cwd=shop) as too_early:
+        assert (await too_early.end(None)).code == 1
+
+    async with running("epmd", env=env) as first:
+        await first.line("port mapper on")
+        async with serving(*arguments, env=env, cwd=shop) as worker:
+            await first.end()
+            await worker.wait(lambda: "cannot be registered yet" in worker.err)
+            async with running("epmd", env=env) as second:
+                await second.line("port mapper on")
+                assert (await barnacle("call", "greet", "Ann", env=env)).out == '"Hello, Ann"\n'
+            assert (worker.name, (await worker.end()).code) == ("shop1@127.0.0.1", 0)
+
+
+async def test_lifespan_with_a_database(tmp_path):
+    from tests.support.postgres_server import postgres_cluster
+
+    require_modules("sqlalchemy", "psycopg", "greenlet")
+    [text] = [text for text in texts("py") if text.startswith("# worker.py")]
+    (tmp_path / "worker.py").write_text(text)
+    (tmp_path / "api.py").write_text(
+        f"{SHOP}@remote\nasync def search(words: str) -> list[str]: ..."
+    )
+
+    with postgres_cluster() as server, server.in_environment():
+        await server.ensure_running()
+        await server.execute("CREATE TABLE books AS SELECT 'Moby Dick' AS title")
+        arguments = ("--lifespan", "worker:lifespan", "--loop", "asyncio")
+        env = environ(DATABASE_URL="postgresql+psycopg://")
+        async with serving(*arguments, env=env, cwd=tmp_path) as worker:
+            assert await output("call", "search", "moby") == '["Moby Dick"]\n'
+            result = await worker.end()
+    assert (result.code, result.err) == (0, "")
+
+
+async def test_recipes(tmp_path):
+    [large_files] = [text for text in texts("py") if "def report" in text]
+    [periodic] = [text for text in texts("py") if "def refresh_regularly" in text]
+    (tmp_path / "shop.py").write_text(f"{SHOP}{RECIPE_PRELUDE}{large_files}{periodic}")
+    (tmp_path / "report.pdf").write_text("x" * 2**20 + "end")
+
+    arguments = ("shop", "--lifespan", "shop:lifespan", "--loop", "asyncio")
+    async with serving(*arguments, cwd=tmp_path) as worker:
+        assert (await output("call", "report")).endswith('x"\n"end"\n')
+        result = await worker.end()
+    assert (result.code, result.err) == (0, "")
+    assert "refreshed" in result.out
 
 
 @pytest.mark.needs_hosts
