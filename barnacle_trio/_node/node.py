@@ -54,6 +54,7 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox, Process
 from barnacle_trio.distribution._processes.signals import AnyDest, Dest, GlobalName
 from barnacle_trio.distribution._protocol.control import GEN_CAST
 from barnacle_trio.etf import Atom, Pid
+from .drain import is_peer_draining
 from .liveness import ping_peer, poll_for_process
 from .runtime import Runtime
 from .serving_node import ServingNode
@@ -87,6 +88,15 @@ class Node:
     def _closed_(self) -> trio.Event:
         """The hook by which barnacles learn that their transport has drained or closed."""
         return self._runtime.cluster.work.node_closed
+
+    @property
+    def _has_fixed_port_(self) -> bool:
+        """The hook by which barnacles learn that `locate` cannot show a peer's restart."""
+        return self._runtime.network.has_fixed_port
+
+    def _is_draining_(self, peer: NodeName) -> bool:
+        """The hook by which barnacles learn that pruning a peer would cut its drain short."""
+        return is_peer_draining(self._runtime, peer)
 
     # -- identity, connections and status ----------------------------------------------------------
 
@@ -334,8 +344,8 @@ class Node:
           trio.ClosedResourceError: this node was closed.
         """
         self._runtime.check_loop()
-        call = Call(self._runtime.caller, function, args, kwargs)
-        return call.result(await call.wait())
+        with Call(self._runtime.caller, "run", function, args, kwargs) as call:
+            return call.result(await call.create_job().wait())
 
     @overload
     def run_many(

@@ -5,23 +5,175 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import Any
+from contextvars import copy_context
+from typing import Any, Self
 
 import trio
 
-from barnacle_trio._jobs.job import Job
+from barnacle_trio._conversion.api import ConversionError, within_limits
+from barnacle_trio._errors import ConfigurationError, ProcessDown, RemoteError
+from barnacle_trio._jobs.job import Job, Overloaded, take_result
 from barnacle_trio._jobs.pending import PendingJob
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.slots import slot_released, submission_level
 from barnacle_trio._jobs.submitter import Submitter
+from barnacle_trio.etf import EncodeError
+from barnacle_trio.etf._encode import pre_encode
 from .binding import Shape
-from .caller import Caller, CallRoute, call_definition, load_result
-from .function import CallOptions, Definition, RemoteFunction, options_of
-from .tracing import end_span, record_worker, start_client_span
+from .caller import Caller, CallRoute
+from .function import CallOptions, Definition, definition_of, options_of
+from .propagation import add_context
+from .tracing import CallSpan, end_span, record_worker, start_client_span
 
 # A call counts as urgent as if its timeout were shorter by this fraction. The margin absorbs the
 # variation of run times and of the network.
 TIMEOUT_MARGIN = 0.1
+
+
+def check_function(function: object, method: str) -> Definition:
+    """Return the definition of a function, if it is of the kind that ``method`` takes."""
+    definition = definition_of(function, method)
+    if definition.signature.is_stream == (method == "stream"):
+        return definition
+
+    name = definition.label
+    if method == "stream":
+        raise ConfigurationError(
+            f"stream() expects a function that yields, but {name}() does not: "
+            f"use `await node.run({name}, ...)`"
+        )
+    raise ConfigurationError(
+        f"{method}() expects a function that returns, but {name}() yields: "
+        f"use `async with node.stream({name}, ...) as items`"
+    )
+
+
+class Call:
+    """The caller's side of one call or stream: its conversions, its span and its statistics.
+
+    Creating it converts the arguments, which can raise `TypeError`, `ConversionError` or
+    `EncodeError`. Results and exceptions are converted in the context of `begin`. No method needs
+    the event loop, so the blocking client runs all conversions in the caller's thread.
+
+    The first of `succeed`, `fail` and `cancel` ends the call. Its ``with`` block ends in `cancel`.
+    """
+
+    worker: str | None = None  # The node to which the call was last sent.
+    finished_at: int | None = None  # `time.time_ns()`, if the result has waited for its reader.
+    has_ended = False
+    _span: CallSpan | None = None
+
+    def __init__(
+        self,
+        caller: Caller,
+        method: str,
+        function: Any,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> None:
+        self.caller = caller
+        self.definition = check_function(function, method)
+        self.options = options_of(function)
+        self.shape: Shape = (len(args), *kwargs)
+
+        dump = self.definition.signature.dump_request
+        try:
+            self.request: Any = within_limits(caller.limits, dump, args, kwargs)
+        except EncodeError as error:
+            self._explain(error)
+            raise
+        add_context(self.request)
+
+    def encode_request(self) -> None:
+        """Encode the request, which may share memory with arguments that the caller changes."""
+        limits = self.caller.limits
+        try:
+            self.request = {key: pre_encode(term, limits) for key, term in self.request.items()}
+        except EncodeError as error:
+            self._explain(error)
+            raise
+
+    def begin(self) -> None:
+        """Start the span, and keep the current context for the conversion of results."""
+        self._context = copy_context()
+        self._span = start_client_span(self.definition.name, self.request)
+
+    def create_job(self) -> CallJob:
+        """Begin a single call, and return its job, which has yet to be started."""
+        self.begin()
+        return CallJob(self.caller, self.definition, self.options, self.request, self)
+
+    def result(self, job: Job) -> Any:
+        """End the call with its finished job. Return the result, or raise the exception."""
+        self.worker = job.node or self.worker
+        try:
+            result = self.load(take_result(job))
+        except Exception as error:
+            errors = [self.fail(error)]
+        else:
+            self.succeed()
+            return result
+        raise errors.pop()  # In a variable, it would form a cycle with its traceback.
+
+    def load(self, term: Any) -> Any:
+        """Convert the result, or an item of a stream. Pass any exception to `fail`."""
+        # Several threads can read one stream, but only one at a time can enter a context.
+        return self._context.copy().run(self.definition.signature.load_result, term)
+
+    def succeed(self) -> None:
+        self._end(None)
+
+    def fail(self, error: Exception) -> Exception:
+        """End the call with an error. Return the exception for the caller."""
+        if isinstance(error, RemoteError):
+            rebuild = self.definition.exceptions.rebuild
+            error = self._context.copy().run(rebuild, error.with_traceback(None))
+        elif isinstance(error, ConversionError):
+            error = self.caller.directory.versions.explain(error, self.definition, self.worker)
+        elif isinstance(error, Overloaded):
+            self.worker = None  # Any worker that had the call has given it back.
+        else:
+            self._explain(error)
+        self._end(error)
+        return error
+
+    def cancel(self) -> None:
+        if self._end_span(None):
+            self.caller.statistics.record_cancellation(self.definition)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exc_info: object) -> None:
+        if not self.has_ended:
+            self.cancel()
+
+    def _end(self, error: Exception | None) -> None:
+        if self._end_span(error):
+            self.caller.statistics.record_outcome(self.definition, error)
+
+    def _end_span(self, error: Exception | None) -> bool:
+        """End the span and return True, unless the call has ended before."""
+        if self.has_ended:
+            return False
+
+        self.has_ended = True
+        if self._span is not None:
+            record_worker(self._span, self.worker)
+            end_span(self._span, error, self.finished_at)
+        return True
+
+    def _explain(self, error: Exception) -> None:
+        """Add the function to an error that says that the request is too large."""
+        prefix = f"cannot call {self.definition.label}(): "
+        if isinstance(error, ProcessDown) and error._message is not None:
+            error._message = prefix + error._message
+        elif isinstance(error, EncodeError) and error._counted_bytes is not None:
+            error.args = (
+                f"{prefix}the request has at least {error._counted_bytes} bytes, but the caller's "
+                f"limit is {self.caller.limits.max_bytes}, so nothing has run. Send less, or raise "
+                "max_message at the caller and at the worker",
+            )
 
 
 class CallJob:
@@ -42,13 +194,13 @@ class CallJob:
         definition: Definition,
         options: CallOptions,
         request: Any,
-        shape: Shape = (0,),
+        call: Call | None = None,
     ) -> None:
         self._caller = caller
         self._definition = definition
         self._options = options
         self._request = request
-        self._shape = shape
+        self._call = call
         self._timers: list[int] = []
 
     @trio.lowlevel.enable_ki_protection
@@ -114,7 +266,7 @@ class CallJob:
         submitter = self._submitter = self._route.submitter(self._definition)
 
         job = self._job = submitter.create_job(self, None, self._request, options.policy)
-        job.shape = self._shape
+        job.shape = (0,) if self._call is None else self._call.shape
         job.deadline = self._started_at + options.timeout * (1 - TIMEOUT_MARGIN)
         if options.start_timeout < options.timeout:
             self._add_timer(options.start_timeout, self._shed)
@@ -155,51 +307,9 @@ class CallJob:
         self._job = self._route = None
 
     def job_sent(self, job: PendingJob) -> None:
-        pass
+        if self._call is not None and job.worker is not None:
+            self._call.worker = job.worker.node
 
     def job_done(self, job: PendingJob, result: Job, size: int) -> None:
         self._job = None
         self._finish(result)
-
-
-class Call(CallJob):
-    """A call with its conversions, its span and its statistics. `result` or `cancel` must end it.
-
-    Creating it converts the arguments, and raises what `Caller.dump_request` raises.
-    """
-
-    def __init__(
-        self,
-        caller: Caller,
-        function: RemoteFunction[..., Any],
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any],
-    ) -> None:
-        definition = call_definition(function, "run")
-        request = caller.dump_request(definition, args, kwargs)
-        super().__init__(caller, definition, options_of(function), request, (len(args), *kwargs))
-        self._span = start_client_span(definition.name, request)
-        self._has_ended = False
-
-    def result(self, job: Job) -> Any:
-        """Return the converted result of the finished job, or raise its exception."""
-        self._has_ended = True
-        record_worker(self._span, job.node)
-        try:
-            result = load_result(self._definition, job, self._caller.directory)
-        except BaseException as error:
-            end_span(self._span, error)
-            self._caller.statistics.record_outcome(self._definition, error)
-            raise
-
-        end_span(self._span)
-        self._caller.statistics.record_outcome(self._definition)
-        return result
-
-    def cancel(self) -> None:
-        """Cancel the call, unless it has ended."""
-        super().cancel()
-        if not self._has_ended:
-            self._has_ended = True
-            end_span(self._span)
-            self._caller.statistics.record_cancellation(self._definition)

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import trio
 
-from barnacle_trio._conversion.api import ConversionError, within_limits
-from barnacle_trio._errors import ConfigurationError, ConnectError, RemoteError
-from barnacle_trio._jobs.job import Job, take_result
+from barnacle_trio._errors import ConnectError
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.slots import submission_level
 from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._names import NodeName
-from .directory import Directory
-from .function import CallOptions, Definition, definition_of
+from .directory import Directory, group_of
+from .function import CallOptions, Definition, definition_of, options_of
 from .host import Host
 from .legacy_streams import LegacyStreamServers
 from .protocol import STREAM_JOB_PREFIX
@@ -69,16 +66,14 @@ class CallRoute:
 
     def _create_submitter(self, definition: Definition, level: Level) -> Submitter:
         host = self._caller.host
-        name = definition.wire_name
         plain_workers = None
         if definition.signature.is_stream:
-            name = STREAM_JOB_PREFIX + definition.name
             plain_workers = LegacyStreamServers(host, definition, self._node)
 
         report = partial(self._caller.directory.report_missing, definition, self._node)
         statistics = self._caller.statistics
         submitter = host.create_submitter(
-            name,
+            _job_name(definition),
             level,
             node=self._node,
             on_no_worker=report,
@@ -118,6 +113,7 @@ class Caller:
 
     def __init__(self, host: Host, statistics: FunctionStatistics) -> None:
         self.host = host
+        self.limits = host.processes.signals.limits
         self.statistics = statistics
         self.directory = Directory(host.groups, self.is_connected)
         self._routes: dict[NodeName | None, CallRoute] = {}
@@ -143,12 +139,15 @@ class Caller:
         """Return whether a call with the option ``node`` needs no new connection."""
         return node is None or node in self.host.peers or node == self.host.name
 
-    def dump_request(
-        self, definition: Definition, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Any:
-        """Return the term for a call. Raises `TypeError`, `ConversionError` or `EncodeError`."""
-        limits = self.host.processes.signals.limits
-        return within_limits(limits, definition.signature.dump_request, args, kwargs)
+    def has_worker(self, function: Any) -> bool:
+        """Return whether a call needs no further node: it dials its own, or one serves it."""
+        if options_of(function).node is not None:
+            return True
+
+        definition = definition_of(function, "run")
+        # A worker that drains has left its group, but finishes its calls.
+        is_running = self.host.processes.jobs[_job_name(definition), "submitted"] > 0
+        return is_running or bool(self.directory.servers(group_of(definition), None))
 
     async def connect(self, definition: Definition, options: CallOptions) -> None:
         """Connect to the node to which calls are restricted, within their timeouts."""
@@ -161,32 +160,6 @@ class Caller:
         raise self.directory.timeout_error(definition, options)
 
 
-def call_definition(function: object, method: str) -> Definition:
-    """Return the definition of a function that was passed to ``method``, and does not yield."""
-    definition = definition_of(function, method)
-    if definition.signature.is_stream:
-        name = definition.label
-        raise ConfigurationError(
-            f"{method}() expects a function that returns, but {name}() yields: "
-            f"use `async with node.stream({name}, ...) as items`"
-        )
-    return definition
-
-
-def load_result(definition: Definition, job: Job, directory: Directory) -> Any:
-    """Return the result of a finished call, or raise its exception. This uses up ``job``."""
-    try:
-        term = take_result(job)
-    except RemoteError as error:
-        raised = definition.exceptions.rebuild(error.with_traceback(None))
-    else:
-        try:
-            return definition.signature.load_result(term)
-        except ConversionError as error:
-            directory.versions.explain(error, definition, job.node)
-            raise
-
-    try:
-        raise raised
-    finally:
-        del raised  # Its traceback refers to this frame.
+def _job_name(definition: Definition) -> str:
+    is_stream = definition.signature.is_stream
+    return STREAM_JOB_PREFIX + definition.name if is_stream else definition.wire_name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from functools import partial
 from typing import Any
 
@@ -14,15 +14,14 @@ from barnacle_trio._jobs.bulk import Arguments, Feeder, JobResults, open_jobs
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.pending import PendingJob
 from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
-from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.blocks import Block
 from barnacle_trio.etf import EncodeError
-from .caller import Caller, call_definition, load_result
+from .call import Call, check_function
+from .caller import Caller, CallRoute
 from .directory import NotServedError
-from .function import CallOptions, Definition, options_of
+from .function import definition_of, options_of
 from .many_timeouts import BlockTimeouts
-from .tracing import CallSpan, end_span, record_worker, start_client_span
 
 # A call that was sent ahead waits at its worker, and that time counts against its timeout.
 MIN_TIMEOUT_TO_SEND_AHEAD = 10 * AHEAD_TIMEOUT
@@ -32,31 +31,30 @@ def open_calls(
     caller: Caller,
     function: Any,
     arguments: Arguments,
-    feeder_class: Callable[..., CallFeeder] | None = None,
+    feeder_class: Callable[[Caller, Any, CallRoute], CallFeeder] | None = None,
 ) -> AbstractAsyncContextManager[JobResults]:
     """Check the function, and return the block in which it is called for each argument."""
     caller.host.check_open()
-    definition = call_definition(function, "run_many")
-    definition.signature.check_binding([None], {})
-    options = options_of(function)
-    return Block(_open_calls(caller, definition, options, arguments, feeder_class or CallFeeder))
+    check_function(function, "run_many").signature.check_binding([None], {})
+    return Block(_open_calls(caller, function, arguments, feeder_class or CallFeeder))
 
 
 @asynccontextmanager
 async def _open_calls(
     caller: Caller,
-    definition: Definition,
-    options: CallOptions,
+    function: Any,
     arguments: Arguments,
-    feeder_class: Callable[..., CallFeeder],
+    feeder_class: Callable[[Caller, Any, CallRoute], CallFeeder],
 ) -> AsyncIterator[JobResults]:
+    options = options_of(function)
     if not caller.is_connected(options.node):
-        await caller.connect(definition, options)
+        await caller.connect(definition_of(function, "run_many"), options)
 
-    with caller.route(options.node) as route:
-        get_submitter = partial(route.submitter, definition)
-        create_feeder = partial(feeder_class, get_submitter, definition, options, caller)
-        async with open_jobs(create_feeder, arguments) as results:
+    with (
+        caller.route(options.node) as route,
+        closing(feeder_class(caller, function, route)) as feeder,
+    ):
+        async with open_jobs(lambda: feeder, arguments) as results:
             yield results
 
 
@@ -65,62 +63,63 @@ class CallFeeder(Feeder):
 
     method = "run_many"
 
-    def __init__(
-        self,
-        get_submitter: Callable[[], Submitter],
-        definition: Definition,
-        options: CallOptions,
-        caller: Caller,
-    ) -> None:
-        super().__init__(get_submitter, options.policy)
-        self._definition = definition
+    def __init__(self, caller: Caller, function: Any, route: CallRoute) -> None:
+        definition = definition_of(function, self.method)
+        options = options_of(function)
+        super().__init__(partial(route.submitter, definition), options.policy)
         self._caller = caller
+        self._function = function
         self._may_go_ahead = options.timeout >= MIN_TIMEOUT_TO_SEND_AHEAD
-        self._spans: dict[PendingJob, CallSpan] = {}
+        self._calls: dict[PendingJob, Call] = {}  # Those that have not ended.
         self._not_served: NotServedError | None = None
         self._timeouts: BlockTimeouts | None = None
         if min(options.timeout, options.start_timeout) < math.inf:
             self._timeouts = BlockTimeouts(self._submitter, caller.directory, definition, options)
 
     async def run(self, arguments: Arguments) -> None:
-        try:
-            async with open_background("run_many") as nursery:
-                if self._timeouts is not None:
-                    self._timeouts.start(nursery)
-                await super().run(arguments)
-        finally:
-            for job in self._pending:
-                end_span(self._spans.get(job))
-                self._caller.statistics.record_cancellation(self._definition)
+        async with open_background("run_many") as nursery:
+            if self._timeouts is not None:
+                self._timeouts.start(nursery)
+            await super().run(arguments)
 
-    def _request_for(self, argument: Any) -> Any:
-        return self._caller.dump_request(self._definition, (argument,), {})
+    def close(self) -> None:
+        """End the calls that remain at the end of the block."""
+        for call in self._calls.copy().values():
+            call.cancel()
+
+    def _create_call(self, argument: Any) -> Call:
+        return Call(self._caller, self.method, self._function, (argument,), {})
 
     def _create_job(self, argument: Any) -> PendingJob | Job:
         if self._not_served is not None:  # Each further call would wait for the same error.
             raise copy_exception(self._not_served)
 
-        span = None
         try:
-            request = self._request_for(argument)
-            span = start_client_span(self._definition.name, request)
-            job = self._submitter.create_job(self, self, request, self._policy)
-        except BaseException as error:
-            end_span(span, error)
-            if isinstance(error, (ConversionError, EncodeError)):
-                return Job(argument, error=error)  # noqa: ASYNC104 - not a cancellation
+            call = self._create_call(argument)
+        except (ConversionError, EncodeError) as error:
+            return Job(argument, error=error)
+
+        call.begin()
+        try:
+            job = self._submitter.create_job(self, self, call.request, self._policy)
+        except EncodeError as error:
+            return Job(argument, error=call.fail(error))
+        except BaseException:
+            call.cancel()
             raise
 
+        call.request = None  # The job has it in encoded form.
         job.argument = argument
-        job.shape = (1,)
+        job.shape = call.shape
         job.may_go_ahead = self._may_go_ahead
-        if span is not None:
-            self._spans[job] = span
+        self._calls[job] = call
         if self._timeouts is not None:
             self._timeouts.job_created(job)
         return job
 
     def job_sent(self, job: PendingJob) -> None:
+        if job.worker is not None:
+            self._calls[job].worker = job.worker.node
         if self._timeouts is not None:
             self._timeouts.job_sent(job)
         self._remove_unsent(job)
@@ -128,17 +127,13 @@ class CallFeeder(Feeder):
     def job_done(self, job: PendingJob, result: Job, size: int) -> None:
         if self._timeouts is not None:
             self._timeouts.job_done(job, result)
+        self._finish(job, self._end_call(job, result), size)
 
-        value = failure = None
+    def _end_call(self, job: PendingJob, result: Job) -> Job:
+        """Return the converted result of a finished call."""
         try:
-            value = load_result(self._definition, result, self._caller.directory)
+            return Job(job.argument, self._calls.pop(job).result(result), None, result.node)
         except Exception as error:
-            failure = error
             if isinstance(error, NotServedError):
                 self._not_served = error
-
-        if span := self._spans.pop(job, None):
-            record_worker(span, result.node)
-            end_span(span, failure)
-        self._caller.statistics.record_outcome(self._definition, failure)
-        self._finish(job, Job(job.argument, value, failure, result.node), size)
+            return Job(job.argument, None, error, result.node)

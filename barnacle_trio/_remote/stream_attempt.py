@@ -19,11 +19,9 @@ from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.messaging import SHUTDOWN
 from barnacle_trio.distribution._processes.signals import locate
 from barnacle_trio.etf import Atom, Pid
-from .binding import Shape
-from .call import CallJob
-from .caller import Caller
+from .call import Call, CallJob
 from .directory import NOPROC, group_of
-from .function import CallOptions, Definition
+from .function import CallOptions
 from .protocol import READER
 
 
@@ -34,24 +32,17 @@ class StreamAttempt:
     call that reads the stream keeps its own slot.
     """
 
-    def __init__(
-        self,
-        caller: Caller,
-        definition: Definition,
-        options: CallOptions,
-        request: dict[Atom, Any],
-        shape: Shape,
-    ) -> None:
+    def __init__(self, call: Call, options: CallOptions) -> None:
         self.reader: StreamReader | None = None  # Set once a server has the stream.
 
-        self._caller = caller
-        self._host = caller.host
-        self._definition = definition
+        self._call = call
+        self._caller = call.caller
+        self._host = call.caller.host
+        self._definition = call.definition
         self._options = options
-        self._request = request
-        self._shape = shape
 
         self._error: Exception | None = None
+        self._has_timed_out = False
         self._refusals: tuple[Atom, ...] = ()  # The reasons that prove that nothing has run.
         self._is_settled = trio.Event()  # Set when there is a reader or an error.
         self._until_settled = trio.CancelScope()
@@ -66,7 +57,7 @@ class StreamAttempt:
         self._inbox.add_waiter(self._on_started, self._is_start)
 
     async def submit(self, deadline: float) -> None:
-        """Queue the job, which is cancelled at ``deadline``."""
+        """Queue the job, which is cancelled at ``deadline``; see `time_out`."""
         self._job_scope.deadline = deadline
         with trio.CancelScope(shield=True):  # A cancelled read must not cancel the job.
             await self._host.nursery.start(self._run_job, name=f"stream {self._definition.name}")
@@ -101,6 +92,17 @@ class StreamAttempt:
         """Return whether an error of this attempt means that the generator has not started."""
         return error.reason in self._refusals
 
+    def time_out(self) -> None:
+        """Make the stream fail with a timeout, after the messages that have arrived so far."""
+        if not self._has_timed_out:
+            self._has_timed_out = True
+            error = self._caller.directory.timeout_error(self._definition, self._call.options)
+            if self.reader is not None:
+                self.reader.interrupt(error)
+            elif self._error is None:
+                self._error = error
+            self._settle()
+
     def close(self) -> None:
         """Withdraw the job, or stop the generator."""
         self._resources.close()
@@ -116,20 +118,24 @@ class StreamAttempt:
     async def _run_job(self, task_status: trio.TaskStatus[None]) -> None:
         task_status.started()
         current_job.set(None)
-        limits = self._host.processes.signals.limits
-        request = {**self._request, READER: (self._inbox.pid, self._ref, *flow_options(limits))}
-        call = CallJob(self._caller, self._definition, self._options, request, self._shape)
+        reader = (self._inbox.pid, self._ref, *flow_options(self._caller.limits))
+        request = {**self._call.request, READER: reader}
+        job = CallJob(self._caller, self._definition, self._options, request, self._call)
         try:
             with self._job_scope:
-                job = await call.wait()
+                result = await job.wait()
                 if self.reader is None:  # Otherwise, the server reports how the stream ends.
-                    await self._handle_unstarted(job)
+                    await self._handle_unstarted(result)
+                self._settle()
+                if self._job_scope.deadline < inf:  # The items can outlast the job.
+                    await trio.sleep_forever()
+            if self._job_scope.cancelled_caught and not self._inbox.ended:
+                self.time_out()
         except Exception as error:
             if self.reader is None:
                 self._error = error
         finally:
-            if not self._job_scope.cancel_called:  # After a timeout, the reader raises the error.
-                self._settle()
+            self._settle()
 
     def _is_start(self, message: Any) -> bool:
         match message:
@@ -174,7 +180,7 @@ class StreamAttempt:
         self._refusals = (DRAINING, NOPROC)
         reader = self._host.create_stream_reader(self._mailbox, server)
         try:
-            await reader.open(self._host.messaging.send, self._request)
+            await reader.open(self._host.messaging.send, self._call.request)
         except ConnectError as error:  # Nothing was sent.
             raise ProcessDown(NOPROC, "the process of the stream") from error
         self.reader = reader

@@ -46,19 +46,22 @@ class Versions:
 
     def describe_difference(self, definition: Definition, node: str | None) -> str:
         """Return the end of an error message if ``node``, or any node, has another version."""
-        different = {
-            worker: declaration
-            for worker, declaration in self._of_connected_workers(definition).items()
-            if declaration != definition.declaration and node in (None, worker.node.name)
-        }
-        if not different:
-            return ""
-        return f"; {_list_versions(different)}, but the caller has {definition.declaration}"
+        return _describe_difference(self._of_connected_workers(definition), definition, node)
 
-    def explain(self, error: ConversionError, definition: Definition, node: str | None) -> None:
-        """Raise a new error for an unreadable result, if its worker has another version."""
-        if difference := self.describe_difference(definition, node):
-            raise ConversionError(f"{error}{difference}") from error.__cause__
+    def explain(
+        self, error: ConversionError, definition: Definition, node: str | None
+    ) -> Exception:
+        """Return the error for an unreadable result, which says if its worker has another version.
+
+        Any thread may call this, because `record` replaces the dictionary that it reads.
+        """
+        difference = _describe_difference(self._declared.get(definition.name, {}), definition, node)
+        if not difference:
+            return error
+
+        explained = ConversionError(f"{error}{difference}")
+        explained.__cause__ = error.__cause__
+        return explained
 
     def _of_connected_workers(self, definition: Definition) -> dict[Pid, Declaration]:
         scope = self._groups.scope(SCOPE)
@@ -90,6 +93,19 @@ class CallerDeclaration:
 
         self._versions.record(self._definition, worker, declaration)
         return fit_test(self._definition.declaration, declaration)
+
+
+def _describe_difference(
+    declared: dict[Pid, Declaration], definition: Definition, node: str | None
+) -> str:
+    different = {
+        worker: declaration
+        for worker, declaration in declared.items()
+        if declaration != definition.declaration and node in (None, worker.node.name)
+    }
+    if not different:
+        return ""
+    return f"; {_list_versions(different)}, but the caller has {definition.declaration}"
 
 
 def _list_versions(declared: dict[Pid, Declaration]) -> str:

@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError
+from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError, copy_exception
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
 from barnacle_trio._formatting import safe_repr, shorten
@@ -21,7 +21,7 @@ from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.distribution._processes.mailbox import Mailbox
-from barnacle_trio.distribution._processes.signals import Dest
+from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT, Dest
 from barnacle_trio.distribution._protocol.control import GEN_CALL, GEN_CAST
 from barnacle_trio.etf import Atom, Limits, Pid, Reference
 from .protocol import (
@@ -86,6 +86,11 @@ class StreamReader:
         self._time_slice_deadline = 0.0
         self._receive_lock = trio.Lock()
 
+        # Credit bounds what waits in the mailbox, except that one item can be of any allowed size.
+        self._inbox = mailbox._inbox
+        self._inbox.spare_bytes = limits.max_bytes
+        self._inbox.on_reject = self._on_reject
+
     async def open(self, send: Callable[..., Awaitable[None]], argument: Any) -> None:
         """Ask the server to start the stream. Closing the reader's mailbox stops the stream."""
         options = flow_options(self._limits)
@@ -95,6 +100,15 @@ class StreamReader:
     def close(self) -> None:
         """Let other streams have this one's share of the buffers."""
         self._window.close()
+        self._inbox.on_reject = None  # It refers to this reader.
+
+    def interrupt(self, error: Exception) -> None:
+        """End the stream with an error, after the messages that have arrived so far."""
+        self._inbox.on_reject = None
+        self._inbox.deliver_event(Down(self._ref, self._dest, error))
+
+    def _on_reject(self, _inbox: object, _message: object) -> None:
+        self.interrupt(ProcessDown(SYSTEM_LIMIT, "the mailbox of the stream's reader"))
 
     def __aiter__(self) -> StreamReader:
         return self
@@ -144,11 +158,8 @@ class StreamReader:
         This awaits only ``send`` and ``receive``, so it also works in asyncio if those functions
         do. Only one task may wait here, because a message wakes only the task that receives it.
         """
-        # More items can travel while the buffered ones are used.
         if self._unsent_credit or not self._has_requested:
-            with suppress(trio.WouldBlock, trio.ClosedResourceError):
-                for request in self._due_requests():
-                    self._send_nowait(self._dest, request)
+            self._request_more()
 
         while not self._items:
             if self._is_finished:
@@ -159,6 +170,20 @@ class StreamReader:
                     await send(self._dest, request)
             self._handle(await receive(), has_waited=must_wait)
         return self._items.popleft()
+
+    def take_arrived(self) -> list[Any]:
+        """Return the items that came in one message with the last one that was taken."""
+        items = list(self._items)
+        if items:
+            self._items.clear()
+            self._request_more()
+        return items
+
+    def _request_more(self) -> None:
+        """Let more items travel while the buffered ones are used, if that needs no waiting."""
+        with suppress(trio.WouldBlock, trio.ClosedResourceError):
+            for request in self._due_requests():
+                self._send_nowait(self._dest, request)
 
     def _due_requests(self) -> Iterator[Any]:
         """Yield the messages for the server. Each stays due unless the iteration continues."""
@@ -202,6 +227,8 @@ class StreamReader:
                 return ProcessDown(reason, server)
             case (_ref, (Atom(kind), reason)):
                 return remote_error(kind, reason, node=self.node, failure=self.failure)
+            case Down(reason=Exception() as error):  # From `interrupt`.
+                return copy_exception(error)
             case Down(reason=reason):
                 return ProcessDown(reason, server)
         return RemoteError("error", (Atom("bad_return_value"), message))

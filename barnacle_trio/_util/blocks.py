@@ -1,8 +1,8 @@
-"""Explains the misuse of async context managers that look like iterators or coroutines."""
+"""Explains the misuse of context managers, some of which look like iterators or coroutines."""
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Generic, NoReturn, TypeVar
 
 T = TypeVar("T")
@@ -24,14 +24,43 @@ class NeedsAsyncWith:
         )
 
 
-class Block(NeedsAsyncWith, Generic[T]):
-    """Adds `NeedsAsyncWith` to an async context manager."""
+class SingleUse:
+    """A mixin for context managers that can be entered only once."""
+
+    _was_entered = False
+
+    def _check_first_use(self) -> None:
+        if self._was_entered:
+            raise RuntimeError(
+                "this context manager was entered before, and can be used only once: "
+                "repeat the call that returned it"
+            )
+        self._was_entered = True
+
+
+class Block(NeedsAsyncWith, SingleUse, Generic[T]):
+    """Adds `NeedsAsyncWith` and `SingleUse` to an async context manager."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
         self._manager = manager
 
     async def __aenter__(self) -> T:
+        self._check_first_use()
         return await self._manager.__aenter__()
 
     async def __aexit__(self, *exc_info: Any) -> bool | None:
         return await self._manager.__aexit__(*exc_info)  # noqa: ASYNC102 - it only forwards
+
+
+class SyncBlock(SingleUse, Generic[T]):
+    """Adds `SingleUse` to a context manager."""
+
+    def __init__(self, manager: AbstractContextManager[T]) -> None:
+        self._manager = manager
+
+    def __enter__(self) -> T:
+        self._check_first_use()
+        return self._manager.__enter__()
+
+    def __exit__(self, *exc_info: Any) -> bool | None:
+        return self._manager.__exit__(*exc_info)

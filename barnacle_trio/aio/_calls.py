@@ -3,30 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.slots import submission_level
-from barnacle_trio._remote.call import Call
+from barnacle_trio._remote.call import CallJob
 from ._guest import GuestRun
 
 
-async def run_call(guest: GuestRun, call: Call) -> Any:
-    """Start a call, and return its result."""
+async def wait_for_job(guest: GuestRun, job: CallJob) -> Job:
+    """Like `CallJob.wait`, for an asyncio task."""
+    if submission_level() is not Level.TOP:
+        return await guest.call(job.wait)  # Only a Trio task can wait for the caller's slot.
+
     done: asyncio.Future[Job] = guest.loop.create_future()
 
-    def on_done(job: Job) -> None:
+    def on_done(result: Job) -> None:
         if not done.done():  # It is done if the caller was cancelled.
-            done.set_result(job)
+            done.set_result(result)
 
     try:
-        if submission_level() is Level.TOP:
-            call.start(on_done)
-            job = await done
-        else:  # Only a Trio task can wait for the slot of the calling function.
-            job = await guest.call(call.wait)
+        job.start(on_done)
+        return await done
     except BaseException:
-        call.cancel()
+        job.cancel()
         raise
-    return call.result(job)

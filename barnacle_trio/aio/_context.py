@@ -12,11 +12,11 @@ import trio
 
 from barnacle_trio._errors import NameTakenError
 from barnacle_trio._util.asyncio_advice import add_asyncio_advice
-from barnacle_trio._util.blocks import NeedsAsyncWith
+from barnacle_trio._util.blocks import NeedsAsyncWith, SingleUse
 from ._guest import GuestRun, open_guest, wait_uncancellable
 
 
-class ContextManagerProxy(NeedsAsyncWith):
+class ContextManagerProxy(NeedsAsyncWith, SingleUse):
     """A Trio async context manager that is entered and exited from asyncio.
 
     While the asyncio block runs, a Trio task waits inside the real context manager. An exception
@@ -57,6 +57,7 @@ class ContextManagerProxy(NeedsAsyncWith):
     async def __aenter__(self) -> Any:
         if self._owner is not None:
             self._owner.check_loop()
+        self._check_first_use()
 
         guest = await self._stack.enter_async_context(open_guest())
         self._guest = guest

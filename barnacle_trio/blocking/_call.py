@@ -2,89 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from queue import SimpleQueue
-from typing import Any
 
-from outcome import Error, Outcome, capture
+from outcome import Error
 
 from barnacle_trio._jobs.job import Job
-from barnacle_trio._node.node import runtime_of
-from barnacle_trio._remote.call import Call
-from barnacle_trio._remote.function import RemoteFunction
-from ._loop import LoopThread, callers_context
+from barnacle_trio._remote.call import CallJob
+from ._loop import LoopThread
 from ._operation import next_message
-from ._reachability import Reachability
+from ._reachability import HasWorker, Reachability
 
 
-class BlockingCall:
-    """One call of `Client.run`. Its conversions run in the loop, in the caller's context."""
+class BlockingJob:
+    """Starts the job of `Client.run` in the loop, and passes its result to the caller's thread."""
 
-    _call: Call | None = None  # Set while the call is unfinished.
     _reachability: Reachability
 
-    def __init__(self, loop: LoopThread, *, needs_discovery: bool) -> None:
+    def __init__(self, loop: LoopThread, job: CallJob, has_worker: HasWorker) -> None:
         self._loop = loop
-        self._needs_discovery = needs_discovery
-        self._context = callers_context()
-        self._outcome: SimpleQueue[Outcome[Any]] = SimpleQueue()
+        self._job = job
+        self._has_worker = has_worker
+        self._results: SimpleQueue[Job] = SimpleQueue()
 
-    def run(
-        self, function: RemoteFunction[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Any:
-        """Call a function, and wait for its result. Ctrl-C cancels the call."""
-        self._loop.wait_until_ready()
+    def wait(self) -> Job:
+        """Like `CallJob.wait`, for a thread. Ctrl-C cancels the job."""
         try:
-            self._loop.call_soon(lambda: self._start(function, args, kwargs))
-            outcome = next_message(self._loop, self._outcome)
+            self._loop.call_soon(self._start)
+            result = next_message(self._loop, self._results)
         except BaseException:
             self._loop.call_soon(self._cancel)
             raise
-        return outcome.unwrap()
+
+        if isinstance(result, Error):
+            raise self._loop.end_error()
+        return result
 
     # -- in the loop ------------------------------------------------------------------------------
 
-    def _start(
-        self, function: RemoteFunction[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> None:
-        if self._loop.session is None:
-            return
+    def _start(self) -> None:
+        if self._loop.session is not None:
+            self._reachability = self._loop.session.reachability
+            self._reachability.watch(self._give_up, self._has_worker)
+            self._job.start(self._on_done)
 
-        node, self._reachability = self._loop.session
-        call = capture(self._context.run, Call, runtime_of(node).caller, function, args, kwargs)
-        if isinstance(call, Error):
-            self._outcome.put(call)
-            return
-
-        self._call = call.unwrap()
-        if self._needs_discovery:
-            self._reachability.watch(self._give_up)
-        self._call.start(self._on_done)
-
-    def _on_done(self, job: Job) -> None:
-        if self._loop.session is None:  # The loop is ending, and the caller will learn why.
-            self._cancel()
-        elif call := self._take_call():
-            self._outcome.put(capture(self._context.run, self._result, call, job))
-
-    def _result(self, call: Call, job: Job) -> Any:
-        try:
-            return call.result(job)
-        except TimeoutError as error:
-            if self._needs_discovery:
-                self._reachability.check_timeout(error)
-            raise
+    def _on_done(self, result: Job) -> None:
+        self._reachability.unwatch(self._give_up)
+        if self._loop.session is not None:  # If the loop is ending, the caller will learn why.
+            if isinstance(result._error, TimeoutError):
+                result._error = self._reachability.explain_timeout(result._error, self._has_worker)
+            self._results.put(result)
 
     def _give_up(self) -> None:
         self._cancel()
-        self._outcome.put(Error(self._reachability.unreachable_error()))
+        self._results.put(Job(None, error=self._reachability.unreachable_error()))
 
     def _cancel(self) -> None:
-        if call := self._take_call():
-            call.cancel()
-
-    def _take_call(self) -> Call | None:
-        call, self._call = self._call, None
-        if call is not None:
-            self._reachability.unwatch(self._give_up)
-        return call
+        self._job.cancel()
+        if self._loop.session is not None:
+            self._loop.session.reachability.unwatch(self._give_up)

@@ -5,29 +5,29 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 import trio
 
-from barnacle_trio._barnacle.options import check_strategy
 from barnacle_trio._errors import ConfigurationError, PeerUnreachable
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName, is_valid_host
-from barnacle_trio._node.node import runtime_of
 from barnacle_trio._node.open import MAX_MESSAGE
-from barnacle_trio._remote.function import RemoteFunction, definition_of, options_of
-from barnacle_trio._remote.reading import open_stream
-from barnacle_trio._strategy import AnyStrategy
+from barnacle_trio._remote.call import Call
+from barnacle_trio._remote.function import RemoteFunction, definition_of
+from barnacle_trio._strategy import AnyStrategy, check_strategy
+from barnacle_trio._util.blocks import SyncBlock
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
-from ._call import BlockingCall
-from ._feeder import open_calls_from_thread
+from ._call import BlockingJob
+from ._feeder import open_many
 from ._loop import LoopPerProcess
-from ._operation import Loop, Operation, iterate_blocking, run_blocking
+from ._operation import Loop, run_blocking
 from ._session import ClientSettings, Session, open_session
+from ._stream import open_stream
 
 if TYPE_CHECKING:
     from barnacle_trio import Atom, Job, TlsOptions
@@ -36,9 +36,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 Argument = TypeVar("Argument")
-
-# The loop stops forwarding the items of a stream while more than this many are unread.
-STREAM_READ_AHEAD = 16
 
 
 class Client:
@@ -121,8 +118,10 @@ class Client:
             function's own ``timeout`` expired.
           Exception: whatever `Node.run` raises.
         """
-        call = BlockingCall(self._loops.get(), needs_discovery=_needs_discovery(function))
-        return call.run(function, args, kwargs)
+        loop = self._loops.get()
+        with Call(loop.get_caller(), "run", function, args, kwargs) as call:
+            has_worker = partial(call.caller.has_worker, function)
+            return call.result(BlockingJob(loop, call.create_job(), has_worker).wait())
 
     @overload
     def run_many(
@@ -132,10 +131,9 @@ class Client:
     def run_many(
         self, function: Callable[[Argument], T], arguments: Iterable[Argument]
     ) -> AbstractContextManager[Iterator[Job[T]]]: ...
-    @contextmanager
     def run_many(
         self, function: Callable[[Any], Any], arguments: Iterable[Any]
-    ) -> Iterator[Iterator[Job[Any]]]:
+    ) -> AbstractContextManager[Iterator[Job[Any]]]:
         """Call a remote function once for each argument, like `Node.run_many`.
 
         ::
@@ -148,19 +146,8 @@ class Client:
         result. So it may block, or be bound to that thread. Leaving the block cancels the
         unfinished calls. Iterating can raise `ClusterUnreachable`.
         """
-        operation = Operation(self._loop())
-        iterator = iter(arguments)
+        return SyncBlock(open_many(self._loop, function, arguments))
 
-        # With more read-ahead, each request for an argument would wait behind many results.
-        with iterate_blocking(
-            operation,
-            partial(open_calls_from_thread, operation, function, iterator),
-            read_ahead=1,
-            needs_discovery=_needs_discovery(function),
-        ) as done:
-            yield done
-
-    @contextmanager
     def stream(
         self,
         function: RemoteFunction[
@@ -169,7 +156,7 @@ class Client:
         /,
         *args: P.args,
         **kwargs: P.kwargs,
-    ) -> Iterator[Iterator[T]]:
+    ) -> AbstractContextManager[Iterator[T]]:
         """Start a remote generator, and iterate over its items, like `Node.stream`.
 
         ::
@@ -180,18 +167,7 @@ class Client:
 
         Leaving the block closes the remote generator. Errors are those of `run`.
         """
-        if not callable(function):  # `Node.stream` would take it for the name of a process.
-            raise ConfigurationError(
-                f"stream() expects a function decorated with @remote, got {safe_repr(function)}"
-            )
-
-        with iterate_blocking(
-            Operation(self._loop()),
-            lambda node: open_stream(runtime_of(node).caller, function, args, kwargs),
-            read_ahead=STREAM_READ_AHEAD,
-            needs_discovery=_needs_discovery(function),
-        ) as items:
-            yield items
+        return SyncBlock(open_stream(self._loop, function, args, kwargs))
 
     def workers(self, function: RemoteFunction[..., Any]) -> list[NodeName]:
         """Return the sorted names of the nodes that serve a function, like `Node.workers`.
@@ -282,11 +258,6 @@ class Client:
             raise TimeoutError(f"{describe_callee()} did not answer within {timeout:g} s")
 
         return run_blocking(self._loop(), run)
-
-
-def _needs_discovery(function: object) -> bool:
-    """Return False if the call dials a chosen node, which the strategy need not list."""
-    return not isinstance(function, RemoteFunction) or options_of(function).node is None
 
 
 async def _call(session: Session, dest: AnyDest, request: Any) -> Any:

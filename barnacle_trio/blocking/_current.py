@@ -6,18 +6,22 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._node.serving_node import ServingNode, require_serving_node, serving_node
+from barnacle_trio._remote.call import Call
+from barnacle_trio._remote.caller import Caller
 from barnacle_trio._remote.function import RemoteFunction
 from ._client import Client
 from ._loop import WAKE_INTERVAL
 from ._operation import run_blocking
-from ._reachability import Reachability
+from ._reachability import HasWorker, Reachability
 from ._session import Session
+
+T = TypeVar("T")
 
 
 def current_client() -> Client:
@@ -62,8 +66,9 @@ class _NodeClient(Client):
 
     def run(self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Like `Client.run`, but in a task, which waits until the caller has its slot back."""
-        node = self._serving.node
-        return run_blocking(self._loop(), lambda _session: node.run(function, *args, **kwargs))
+        loop = self._loop()
+        with loop.run_as_caller(Call, loop.get_caller(), "run", function, args, kwargs) as call:
+            return call.result(run_blocking(loop, lambda _session: call.create_job().wait()))
 
     def close(self) -> None:
         """Do nothing, because the node belongs to the program."""
@@ -99,6 +104,13 @@ class _NodeLoop:
         with suppress(RuntimeError):  # Trio has not started this thread.
             trio.from_thread.check_cancelled()
 
+    def get_caller(self) -> Caller:
+        self.check_caller()
+        return self._runtime.caller
+
+    def run_as_caller(self, function: Callable[..., T], *args: Any) -> T:
+        return self._context.copy().run(function, *args)
+
     def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None:
         async def run() -> None:
             try:
@@ -132,7 +144,7 @@ class _AlwaysReachable(Reachability):
         self._calls = {}
 
     @contextmanager
-    def required(self, enabled: bool = True) -> Iterator[trio.CancelScope]:
+    def required(self, has_worker: HasWorker = lambda: False) -> Iterator[trio.CancelScope]:
         yield trio.CancelScope()
 
     async def refresh(self) -> None:

@@ -1,36 +1,71 @@
-"""Reads the arguments of `Client.run_many` in the caller's thread."""
+"""Implements `Client.run_many`. The caller's thread reads arguments and converts values."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from time import perf_counter
+from time import perf_counter, time_ns
 from typing import Any
 
 import trio
 from outcome import Error, Outcome, Value
 
 from barnacle_trio._jobs.bulk import JobResults
-from barnacle_trio._node.node import Node, runtime_of
+from barnacle_trio._jobs.job import Job
+from barnacle_trio._jobs.pending import PendingJob
+from barnacle_trio._remote.call import Call
+from barnacle_trio._remote.caller import Caller
 from barnacle_trio._remote.many import CallFeeder, open_calls
 from barnacle_trio._remote.protocol import ARGS
-from barnacle_trio.etf._encode import pre_encode
 from barnacle_trio.etf._terms import Encoded
-from ._operation import Operation
+from ._operation import ItemIterator, Loop, Operation, ReadAhead, iterate_blocking
 
 # Limits for the arguments that the thread reads in one batch. Results wait meanwhile.
 MAX_READ_BYTES = 64 * 1024
 MAX_READ_SECONDS = 0.002
+# The results that the loop forwards in one batch. Their size no longer counts against the buffer.
+MAX_FORWARDED_RESULTS = 256
 
 
-def open_calls_from_thread(
-    operation: Operation, function: Any, arguments: Iterator[Any], node: Node
-) -> AbstractAsyncContextManager[JobResults[Any]]:
-    """Like `Node.run_many`, but the thread that waits for ``operation`` reads the arguments."""
-    feeder_class = partial(_ThreadFeeder, operation)
-    return open_calls(runtime_of(node).caller, function, arguments, feeder_class)
+@contextmanager
+def open_many(
+    get_loop: Callable[[], Loop], function: Any, arguments: Iterable[Any]
+) -> Iterator[Iterator[Job[Any]]]:
+    loop = get_loop()
+    caller = loop.get_caller()
+    jobs = _Jobs(loop)
+    block = _open_results(caller, function, iter(arguments), jobs.operation)
+    # If results could be unread, each request for arguments would wait behind them.
+    with iterate_blocking(jobs, block, partial(caller.has_worker, function), max_unread=0):
+        yield jobs
+
+
+@asynccontextmanager
+async def _open_results(
+    caller: Caller, function: Any, arguments: Iterator[Any], operation: Operation
+) -> AsyncIterator[ReadAhead]:
+    async with open_calls(caller, function, arguments, partial(_ThreadFeeder, operation)) as done:
+        yield partial(_read_ahead, done)
+
+
+async def _read_ahead(done: JobResults[Any]) -> list[Job[Any]]:
+    jobs = [await anext(done)]
+    while done.has_arrived_items and len(jobs) < MAX_FORWARDED_RESULTS:
+        jobs.append(done.receive_nowait())
+    return jobs
+
+
+class _UnconvertedJob(Job[Any]):
+    """Stands in for a finished call. Its result is a function that returns the real `Job`."""
+
+    __slots__ = ()
+
+
+class _Jobs(ItemIterator[Job[Any]]):
+    def _load(self, value: Job[Any]) -> Job[Any]:
+        return value.result() if type(value) is _UnconvertedJob else value
 
 
 class _ThreadFeeder(CallFeeder):
@@ -43,18 +78,37 @@ class _ThreadFeeder(CallFeeder):
     def __init__(self, operation: Operation, *args: Any) -> None:
         super().__init__(*args)
         self._operation = operation
-        self._limits = self._caller.host.processes.signals.limits
+        self._read_results = 0
 
-        # From the thread: each argument with its request, or what the iterator raised. None ends
-        # a batch.
-        self._read: deque[tuple[Any, Outcome[Any]] | Exception | None] = deque()
+        # From the thread: each argument with its call, or what the iterator raised. None ends a
+        # batch.
+        self._read: deque[tuple[Any, Outcome[Call]] | Exception | None] = deque()
         self._needs_wakeup = False
         self._waiter = trio.lowlevel.ParkingLot()
-        self._request: Outcome[Any]  # For the argument that is being submitted.
+        self._call: Outcome[Call]  # For the argument that is being submitted.
+
+    @property
+    def _free_lead(self) -> int:
+        """The number of further arguments that may be taken before another result is read.
+
+        A script that stops early loses the arguments that were taken, so the lead starts small.
+        """
+        return (
+            max(2 * self._submitter._dispatcher.roster.slots, 1)
+            + self._read_results
+            - self._open_jobs
+        )
+
+    def result_read(self, size: int) -> None:
+        self._read_results += 1
+        super().result_read(size)
 
     async def _submit_all(self, arguments: Any) -> None:
         while True:
-            count = max(self.free_capacity, 1)
+            while self._free_lead <= 0:
+                await self._wait_for_change()
+
+            count = max(min(self.free_capacity, self._free_lead), 1)
             self._operation.call_in_caller(partial(self._read_batch, arguments, count))
             while (entry := await self._next_entry()) is not None:
                 if isinstance(entry, StopIteration):
@@ -62,14 +116,18 @@ class _ThreadFeeder(CallFeeder):
                 if isinstance(entry, Exception):
                     raise entry
 
-                argument, self._request = entry
+                argument, self._call = entry
                 if not self._submit(argument):
                     await self._pause()
 
-    def _request_for(self, argument: Any) -> Any:
-        return self._request.unwrap()
+    def _create_call(self, argument: Any) -> Call:
+        return self._call.unwrap()
 
-    async def _next_entry(self) -> tuple[Any, Outcome[Any]] | Exception | None:
+    def _end_call(self, job: PendingJob, result: Job) -> Job:
+        self._calls[job].finished_at = time_ns()
+        return _UnconvertedJob(None, partial(super()._end_call, job, result))
+
+    async def _next_entry(self) -> tuple[Any, Outcome[Call]] | Exception | None:
         while True:
             self._needs_wakeup = True  # Before the check, since the thread may add at any moment.
             if self._read:
@@ -89,22 +147,25 @@ class _ThreadFeeder(CallFeeder):
                 self._add(error)
                 return
 
-            request, size = self._encode(argument)
-            self._add((argument, request))
+            call, size = self._encode(argument)
+            self._add((argument, call))
             total_bytes += size
             if total_bytes > MAX_READ_BYTES or perf_counter() > deadline:
                 break
         self._add(None)
 
-    def _encode(self, argument: Any) -> tuple[Outcome[Any], int]:
-        """Return the request for an argument, or its error, and the size in bytes."""
+    def _encode(self, argument: Any) -> tuple[Outcome[Call], int]:
+        """Return the call for an argument, or its error, and the size in bytes."""
         try:
-            terms = pre_encode(super()._request_for(argument)[ARGS], self._limits)
+            call = self._operation.loop.run_as_caller(super()._create_call, argument)
+            call.encode_request()
         except Exception as error:
             return Error(error), 0
-        return Value({ARGS: terms}), len(terms.wire if isinstance(terms, Encoded) else terms)
 
-    def _add(self, entry: tuple[Any, Outcome[Any]] | Exception | None) -> None:
+        terms = call.request[ARGS]
+        return Value(call), len(terms.wire if isinstance(terms, Encoded) else terms)
+
+    def _add(self, entry: tuple[Any, Outcome[Call]] | Exception | None) -> None:
         self._read.append(entry)
         if self._needs_wakeup:  # The next argument may take long, and this one must not wait.
             self._needs_wakeup = False

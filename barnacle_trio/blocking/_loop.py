@@ -10,18 +10,21 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context, copy_context
-from typing import TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import trio
 
 from barnacle_trio._errors import NodeCrashed, copy_exception
 from barnacle_trio._jobs.slots import current_job
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio._node.serving_node import serving_node
+from barnacle_trio._remote.caller import Caller
 from barnacle_trio._util.soon import current_soon
 from barnacle_trio._util.task_context import held_locks, is_serving_peer
 from ._hosts import check_host, check_not_finalizing
 from ._session import Session
 
+T = TypeVar("T")
 OpenSession: TypeAlias = Callable[[], AbstractAsyncContextManager[Session]]
 
 # Seconds after which a waiting thread wakes up. On Windows, Ctrl-C does not interrupt the wait for
@@ -50,7 +53,7 @@ class LoopThread:
         self._token: trio.lowlevel.TrioToken | None = None
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery
-        self.session: Session | None = None  # For use in the loop. None once that is ending.
+        self.session: Session | None = None  # None once the loop is ending.
         self._error: Exception | None = None
         self._is_stopping = False
         self._functions: deque[Callable[[], object]] = deque()  # From `call_soon`.
@@ -90,13 +93,26 @@ class LoopThread:
                 "log handler, and would wait for itself: call it from another thread"
             )
 
+    def get_caller(self) -> Caller:
+        """Wait until the loop has a node, and return the part of it that makes calls."""
+        self.wait_until_ready()
+        if session := self.session:
+            return runtime_of(session.node).caller
+
+        self.join()
+        raise self.end_error()
+
+    def run_as_caller(self, function: Callable[..., T], *args: Any) -> T:
+        """Call a function in this thread, with the variables of the caller for which it acts."""
+        return function(*args)
+
     def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None:
         """Run a function in the loop, with the caller's context variables.
 
         This does nothing if the loop is ending, so callers must watch `has_ended`.
         """
         self.wait_until_ready()
-        context = callers_context()
+        context = _callers_context()
 
         def start() -> None:
             if self.session is not None:
@@ -253,7 +269,7 @@ def closed_error() -> Exception:
     return trio.ClosedResourceError("this client was closed")
 
 
-def callers_context() -> Context:
+def _callers_context() -> Context:
     """Return a copy of the context variables that a call takes into the loop."""
     context = copy_context()
     if _NODE_VARIABLES.isdisjoint(context):

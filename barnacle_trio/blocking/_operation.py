@@ -2,38 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from time import perf_counter
-from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, Self, TypeAlias, TypeVar, cast
 
 import trio
 from outcome import Error, Outcome, Value
 
-from barnacle_trio._node.node import Node
+from barnacle_trio._remote.caller import Caller
 from ._loop import WAKE_INTERVAL
+from ._reachability import HasWorker
 from ._session import Session
 
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
-# Limits for the items that the loop forwards before it waits for the caller. The time bounds the
-# memory of large items, which could otherwise keep arriving during the batch.
-MAX_BATCH_ITEMS = 256
-MAX_BATCH_SECONDS = 0.002
-
-
-class Items(Protocol[T_co]):
-    """The items of a stream, or the jobs of `Node.run_many`."""
-
-    @property
-    def has_arrived_items(self) -> bool: ...
-    def __aiter__(self) -> AsyncIterator[T_co]: ...
-
-
-OpenItems: TypeAlias = Callable[[Node], AbstractAsyncContextManager[Items[T]]]
+# Waits for one or more items. After the last one, it raises `StopAsyncIteration`.
+ReadAhead: TypeAlias = Callable[[], Awaitable[list[Any]]]
 
 
 class Loop(Protocol):
@@ -43,6 +29,8 @@ class Loop(Protocol):
     def has_ended(self) -> bool: ...
     def end_error(self) -> Exception: ...
     def check_caller(self) -> None: ...
+    def get_caller(self) -> Caller: ...
+    def run_as_caller(self, function: Callable[..., T], *args: Any) -> T: ...
     def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None: ...
     def call_soon(self, function: Callable[[], object]) -> None: ...
     def wait_for_cleanup(self) -> None: ...
@@ -124,35 +112,43 @@ def run_blocking(loop: Loop, function: Callable[[Session], Awaitable[T]]) -> T:
         raise
 
     assert not isinstance(outcome, _Item), "only iterations post items"  # noqa: S101
-    result: T = outcome.unwrap()
+    try:
+        result: T = outcome.unwrap()
+    finally:
+        del outcome  # An exception would form a cycle with this frame, and keep the arguments.
     return result
 
 
 @contextmanager
 def iterate_blocking(
-    operation: Operation, open_items: OpenItems[T], *, read_ahead: int, needs_discovery: bool
+    iterator: ItemIterator[T],
+    block: AbstractAsyncContextManager[ReadAhead],
+    has_worker: HasWorker,
+    *,
+    max_unread: int,
 ) -> Iterator[Iterator[T]]:
-    """Enter an async context manager in the loop, and yield a blocking iterator over its items.
+    """Enter an async context manager in the loop, and forward its items to ``iterator``.
 
     The task forwards the items that have arrived as a batch, because a thread switch costs far more
-    than an item. It then waits while more than ``read_ahead`` items are unread. Leaving the block
+    than an item. It then waits while more than ``max_unread`` items are unread. Leaving the block
     cancels the task.
     """
-    unread = _UnreadItems(operation, read_ahead)
+    operation = iterator.operation
+    unread = _UnreadItems(operation, max_unread)
 
     async def forward(session: Session) -> None:
-        with session.reachability.required(needs_discovery) as scope:
-            async with open_items(session.node) as items:
+        with session.reachability.required(has_worker) as scope:
+            async with block as read_ahead:
                 operation.post(_Item(None))  # This lets the caller enter its block.
-                while count := await _forward_batch(items, operation):
-                    with session.reachability.suspended(scope):
-                        await unread.add(count)
+                with suppress(StopAsyncIteration):
+                    while True:
+                        count = _post_items(operation, await read_ahead())
+                        with session.reachability.suspended(scope):
+                            await unread.add(count)
 
-    iterator: _ItemIterator[T] = _ItemIterator(operation)
     try:
         operation.start(forward)
-        if isinstance(first := operation.receive(), Error):
-            first.unwrap()
+        iterator.wait_until_open()
         yield iterator
     finally:
         iterator.abort(
@@ -161,17 +157,10 @@ def iterate_blocking(
         operation.loop.wait_for_cleanup()
 
 
-async def _forward_batch(items: Items[Any], operation: Operation) -> int:
-    """Wait for an item, and post it and those that follow immediately. Return their number."""
-    count = 0
-    async for item in items:
+def _post_items(operation: Operation, items: list[Any]) -> int:
+    for item in items:
         operation.post(_Item(item))
-        count += 1
-        if count == 1:
-            deadline = perf_counter() + MAX_BATCH_SECONDS
-        if not items.has_arrived_items or count == MAX_BATCH_ITEMS or perf_counter() > deadline:
-            break
-    return count
+    return len(items)
 
 
 class _UnreadItems:
@@ -196,18 +185,34 @@ class _UnreadItems:
         self._waiter.unpark()
 
 
-class _ItemIterator(Generic[T]):
-    """The caller's end of an iteration.
+class ItemIterator(Generic[T]):
+    """The caller's end of an iteration. Subclasses convert the items, in the caller's thread.
 
     This is not a generator, because a generator that Ctrl-C has interrupted looks exhausted.
     """
 
-    def __init__(self, operation: Operation) -> None:
-        self._operation = operation
+    def __init__(self, loop: Loop) -> None:
+        self.operation = Operation(loop)
         self._is_finished = False
         self._abort_reason: str | None = None
 
-    def __iter__(self) -> _ItemIterator[T]:
+    def _load(self, value: Any) -> T:
+        """Return the item for a value that the loop has forwarded."""
+        raise NotImplementedError
+
+    def _end(self, error: Exception | None) -> Exception:
+        """Called after the last item, or with an error. Return the exception for the reader."""
+        return StopIteration() if error is None else error
+
+    def wait_until_open(self) -> None:
+        """Wait until the task has entered its block, or raise its error."""
+        if isinstance(message := self.operation.receive(), Error):
+            try:
+                raise self._finish(message)
+            finally:
+                del message
+
+    def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> T:
@@ -217,21 +222,29 @@ class _ItemIterator(Generic[T]):
             raise trio.ClosedResourceError(self._abort_reason)
 
         try:
-            message = self._operation.receive()
+            message = self.operation.receive()
             if isinstance(message, _Item):
-                item: T = message.value
-                return item
+                try:
+                    return self._load(message.value)
+                except Exception as error:
+                    self.operation.cancel()
+                    message = Error(error)
         except BaseException:
             self.abort("this iteration was interrupted, which cancelled it: start a new call")
             raise
 
+        try:
+            raise self._finish(message)
+        finally:
+            del message  # An exception would form a cycle with this frame.
+
+    def _finish(self, outcome: Outcome[Any]) -> Exception:
         self._is_finished = True
-        self._operation.post(Value(None))  # Other threads may be waiting for items too.
-        message.unwrap()
-        raise StopIteration
+        self.operation.post(Value(None))  # Other threads may be waiting for items too.
+        return self._end(cast(Exception, outcome.error) if isinstance(outcome, Error) else None)
 
     def abort(self, reason: str) -> None:
         """Cancel the task, and make readers raise `trio.ClosedResourceError`."""
-        self._operation.cancel()
+        self.operation.cancel()
         self._abort_reason = reason
-        self._operation.post(Error(trio.ClosedResourceError(reason)))
+        self.operation.post(Error(trio.ClosedResourceError(reason)))

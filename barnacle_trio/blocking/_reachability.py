@@ -31,6 +31,8 @@ FIRST_ROUND_TIMEOUT = 2.0
 MAX_DESCRIBED_PEERS = 10
 
 GiveUp: TypeAlias = Callable[[], object]
+# Returns whether a call has a worker anyway, which the strategy need not list.
+HasWorker: TypeAlias = Callable[[], bool]
 
 
 class ClusterUnreachable(PeerUnreachable, TimeoutError):
@@ -48,17 +50,13 @@ class Reachability:
         self._barnacle = barnacle
         self._strategy = strategy
         self._timeout = timeout
-        self._calls: dict[GiveUp, float] = {}  # With the time of `watch`; the earliest is first.
+        self._calls: dict[GiveUp, tuple[float, HasWorker]] = {}  # By the time of `watch`.
         self._call_added = trio.lowlevel.ParkingLot()
         self._had_first_round = False
 
-    @property
-    def is_connected(self) -> bool:
-        return bool(self._barnacle.nodes.value)
-
-    def watch(self, give_up: GiveUp) -> None:
+    def watch(self, give_up: GiveUp, has_worker: HasWorker = lambda: False) -> None:
         """Call ``give_up`` if the client is without nodes for too long before `unwatch`."""
-        self._calls[give_up] = trio.current_time()
+        self._calls[give_up] = (trio.current_time(), has_worker)
         if self._call_added:
             self._call_added.unpark_all()
 
@@ -69,26 +67,25 @@ class Reachability:
         """Return the error for a call that was given up."""
         return ClusterUnreachable(self._explain(f"within {self._timeout:g} s"))
 
-    def check_timeout(self, error: TimeoutError) -> None:
-        """If no node is connected, raise an error that explains why a call has timed out."""
-        if not self.is_connected:
-            kind = Overloaded if isinstance(error, Overloaded) else ClusterUnreachable
-            raise kind(self._explain("before the call timed out")) from error
+    def explain_timeout(self, error: TimeoutError, has_worker: HasWorker) -> Exception:
+        """Return the error for a call that has timed out. It says why, if no node is connected."""
+        if self._barnacle.nodes.value or has_worker():
+            return error
+
+        kind = Overloaded if isinstance(error, Overloaded) else ClusterUnreachable
+        explained = kind(self._explain("before the call timed out"))
+        explained.__cause__ = error
+        return explained
 
     @contextmanager
-    def required(self, enabled: bool = True) -> Iterator[trio.CancelScope]:
+    def required(self, has_worker: HasWorker = lambda: False) -> Iterator[trio.CancelScope]:
         """Cancel the block and raise `ClusterUnreachable` if it is without nodes for too long."""
-        if not enabled:
-            yield trio.CancelScope()
-            return
-
         with trio.CancelScope() as scope:
-            self.watch(scope.cancel)
+            self.watch(scope.cancel, has_worker)
             try:
                 yield scope
             except TimeoutError as error:
-                self.check_timeout(error)
-                raise
+                raise self.explain_timeout(error, has_worker)  # noqa: B904 - it sets the cause
             finally:
                 self.unwatch(scope.cancel)
 
@@ -98,15 +95,12 @@ class Reachability:
     @contextmanager
     def suspended(self, scope: trio.CancelScope) -> Iterator[None]:
         """Stop the clock of a `required` block, which is waiting for its caller and not a node."""
-        if scope.cancel not in self._calls:
-            yield
-            return
-
-        self.unwatch(scope.cancel)
+        entry = self._calls.pop(scope.cancel, None)
         try:
             yield
         finally:
-            self.watch(scope.cancel)
+            if entry is not None:
+                self.watch(scope.cancel, entry[1])
 
     async def refresh(self) -> None:
         """Run discovery, dial all nodes regardless of their backoff, and wait for the dials."""
@@ -145,11 +139,14 @@ class Reachability:
                 await self._call_added.park()
                 continue
 
-            give_up, since = next(iter(self._calls.items()))
+            give_up, (since, has_worker) = next(iter(self._calls.items()))
             await trio.sleep_until(max(since, lost_at) + self._timeout)
-            if self._calls.get(give_up) == since:
+            if self._calls.get(give_up) == (since, has_worker):
                 self.unwatch(give_up)
-                give_up()
+                if has_worker():
+                    self.watch(give_up, has_worker)
+                else:
+                    give_up()
 
     async def _refresh_while_calls_wait(self) -> None:
         # The barnacle's own poll interval and backoff can be longer than a call may wait.
@@ -158,7 +155,8 @@ class Reachability:
                 await self._call_added.park()
 
             with trio.move_on_after(REFRESH_INTERVAL):
-                await self.refresh()
+                if not all(has_worker() for _since, has_worker in self._calls.values()):
+                    await self.refresh()
                 await trio.sleep_forever()
 
     def _explain(self, when: str) -> str:
