@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
+from barnacle_trio._conversion.hints import name_of
 from barnacle_trio._errors import ConfigurationError
 from .signature import Signature
+
+logger = logging.getLogger("barnacle_trio.node")
+
+_SCALARS = (bool, int, float, str, bytes)
 
 # The positional and keyword arguments of one call, including the defaults.
 Arguments: TypeAlias = tuple[list[Any], dict[str, Any]]
@@ -26,6 +33,25 @@ def check_batchable(signature: Signature) -> None:
         )
 
 
+def warn_of_scalar_parameters(name: str, parameters: Iterable[inspect.Parameter]) -> None:
+    """Warn of the parameters of an implementation that get lists, but seem to expect one value."""
+    if names := [parameter.name for parameter in parameters if _is_scalar(parameter)]:
+        logger.warning(
+            "with batch=, the implementation of %s() gets a list for each parameter, but seems to "
+            "expect a single value for: %s. A list such as [False] is true. Remove the parameter "
+            "from the declaration, or write an implementation that takes a list for it",
+            name,
+            ", ".join(names),
+        )
+
+
+def _is_scalar(parameter: inspect.Parameter) -> bool:
+    # The annotations of an implementation need not be valid at run time, so their text decides.
+    words = set(re.findall(r"\w+", name_of(parameter.annotation))) - {"None", "Optional"}
+    is_annotated = bool(words) and words <= {cls.__name__ for cls in _SCALARS}
+    return is_annotated or isinstance(parameter.default, _SCALARS)
+
+
 def call_with_lists(function: Callable[..., Any], calls: Sequence[Arguments]) -> Any:
     """Call a batch implementation with the arguments of some calls, and return what it returns."""
     positional = [list(values) for values in zip(*(args for args, _ in calls), strict=True)]
@@ -38,11 +64,18 @@ def split_results(name: str, results: Any, count: int) -> list[Any]:
     # A data frame is like an array too, but iterating over it yields the names of its columns.
     is_array = getattr(results, "ndim", 0) > 0 and not hasattr(results, "columns")
     is_sequence = isinstance(results, Sequence) and not isinstance(results, (str, bytes))
+    # The fields of a named tuple or a struct sequence are outputs, such as `torch.topk` returns.
+    has_fields = isinstance(results, tuple) and any(
+        hasattr(results, attribute) for attribute in ("_fields", "n_fields")
+    )
+    advice = "For several outputs with one row for each call, return list(zip(*outputs))"
 
     if not is_array and not is_sequence:
         problem = f"got {type(results).__name__}"
+    elif has_fields:
+        problem = f"got the named tuple {type(results).__name__}. {advice}"
     elif len(results) != count:
-        problem = f"expected {count}, got {len(results)}"
+        problem = f"expected {count}, got {len(results)}. {advice}"
     else:
         return list(results)
 

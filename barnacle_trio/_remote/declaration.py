@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -11,6 +12,8 @@ from barnacle_trio._conversion.api import Style, term_kinds
 from barnacle_trio._errors import printable
 from barnacle_trio.etf import Atom, DecodeError, Limits, decode, encode
 from .signature import Signature
+
+logger = logging.getLogger("barnacle_trio.node")
 
 # A larger declaration is neither sent nor read. Every node accepts a message of this size.
 MAX_DECLARATION_BYTES = 16 * 1024
@@ -134,7 +137,15 @@ def declare(signature: Signature, module: str, style: Style) -> Declaration:
         for p in signature.parameters
     )
     result = ValueKinds(*term_kinds(signature.result_annotation, style))
-    return Declaration(_shorten(module), _shorten(signature.text), parameters, result)
+    declaration = Declaration(_shorten(module), _shorten(signature.text), parameters, result)
+    if declaration.term is None and len(declaration.positional) > 1:
+        logger.warning(
+            "%s() has too many parameters (%d) to compare its versions, so positional arguments "
+            "are bound by position, not by name. Keep their order, or make them keyword-only",
+            signature.name,
+            len(parameters),
+        )
+    return declaration
 
 
 def are_in_conflict(declarations: Iterable[Declaration]) -> bool:

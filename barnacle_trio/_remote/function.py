@@ -20,7 +20,7 @@ from barnacle_trio._jobs.pending import RetryPolicy
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.callables import function_name, signature_of
 from barnacle_trio._util.validation import check_choice, check_count, check_seconds
-from .batches import call_as_batch, check_batchable
+from .batches import call_as_batch, check_batchable, warn_of_scalar_parameters
 from .declaration import Declaration, declare
 from .exceptions import DeclaredExceptions, class_path
 from .protocol import NAME_PREFIX
@@ -263,11 +263,17 @@ class RemoteFunction(Generic[P, Result_co]):
         if implementation is self._definition.function:
             return type(self)(self._definition, None, self._options, serving)
 
-        _check_implementation(self._definition, implementation)
+        parameters = _check_implementation(self._definition, implementation)
+        # A wrapper of the declared function shows that function's parameters instead of its own.
+        if serving.batch is not None and inspect.unwrap(implementation) is not inspect.unwrap(self):
+            warn_of_scalar_parameters(self._definition.label, parameters)
         return type(self)(self._definition, implementation, self._options, serving)
 
 
-def _check_implementation(definition: Definition, implementation: Callable[..., Any]) -> None:
+def _check_implementation(
+    definition: Definition, implementation: Callable[..., Any]
+) -> list[inspect.Parameter]:
+    """Return the parameters of an implementation that get the declared arguments, or raise."""
     if not callable(implementation):
         raise ConfigurationError(
             f"{definition.label}.implement() expects a function, got {safe_repr(implementation)}"
@@ -277,14 +283,15 @@ def _check_implementation(definition: Definition, implementation: Callable[..., 
     args = [None for p in declared if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
     kwargs = {p.name: None for p in declared if p.kind is p.KEYWORD_ONLY}
     try:
-        signature_of(implementation).bind(*args, **kwargs)
+        signature = signature_of(implementation)
+        return [signature.parameters[name] for name in signature.bind(*args, **kwargs).arguments]
     except TypeError as error:
         raise ConfigurationError(
             f"the implementation of {definition.label}() must accept all its parameters "
             f"({', '.join(p.name for p in declared)}), but such a call fails: {error}"
         ) from None
     except ValueError:  # Some functions that are written in C have no signature.
-        pass
+        return []
 
 
 def definition_of(function: object, method: str) -> Definition:

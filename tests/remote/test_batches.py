@@ -1,7 +1,9 @@
 """`implement(..., batch=, max_concurrent=)`. Tests in virtual time use async implementations."""
 
 import asyncio
+import os
 import pickle  # noqa: TID251 - only the tests' own pickles are loaded
+from collections import namedtuple
 
 import numpy as np
 import pytest
@@ -141,13 +143,39 @@ async def test_invalid_arguments_and_failed_batches():
 
 @pytest.mark.parametrize(
     ("results", "problem"),
-    [([1], "expected 2, got 1"), ("ab", "got str"), ({1: 1, 2: 2}, "got dict"), (None, "got None")],
+    [
+        ([1], "expected 2, got 1"),
+        (
+            ([1, 2],) * 3,
+            "expected 2, got 3. For several outputs with one row for each call, return list(zip(",
+        ),
+        (namedtuple("TopK", "values indices")(1, 2), "got the named tuple TopK"),
+        (os.terminal_size((1, 2)), "got the named tuple terminal_size"),
+        ("ab", "got str"),
+        ({1: 1, 2: 2}, "got dict"),
+        (None, "got None"),
+    ],
 )
 async def test_wrong_results_fail_all_calls(results, problem):
     async with open_cluster(scale.implement(lambda _, factor: results, batch=2)) as (caller, _):
         for error in await outcomes(caller, scale, [1, 2]):
             assert type(error) is RemoteError  # Although the function lists `TypeError`.
             assert f"one result for each call: {problem}" in error.message
+
+
+def test_plain_tuple_has_a_result_for_each_call():
+    assert scale.implement(lambda values, factor: tuple(values), batch=2)(7) == 7
+
+
+def test_warning_for_a_parameter_that_expects_one_value(caplog):
+    def annotated(values: "list[int] | int", *, factor: "int | None", unused: bool = False): ...
+
+    scale.implement(scale_all, batch=2)
+    scale.implement(annotated)
+    assert not caplog.messages
+    scale.implement(annotated, batch=2)
+    scale.implement(lambda values, factor=2: values, batch=2)
+    assert ["a single value for: factor." in message for message in caplog.messages] == [True, True]
 
 
 async def test_wrong_result_of_a_batch_of_one_is_not_a_listed_exception():

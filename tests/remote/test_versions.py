@@ -273,11 +273,13 @@ def test_declaration_hides_defaults():
     assert b"hunter2" not in declaration.term
 
 
-async def test_huge_declaration_is_not_sent(autojump_clock):
+async def test_huge_declaration_is_not_sent(autojump_clock, caplog):
     function = version(f"({', '.join(f'p{number}: int = 0' for number in range(500))})")
     assert function._definition.declaration.term is None
     async with open_versions(function) as (caller, _, _):
         assert "('p0', 7)" in await caller.run(function, 7)
+    (message,) = caplog.messages
+    assert "too many parameters (500)" in message
 
 
 def test_declarations_of_peers_are_bounded_and_escaped():
