@@ -258,8 +258,11 @@ def _message_of_subclass(cls: type[Exception], error: BaseException) -> bytes | 
 
 
 def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exception:
-    """Return an exception, or a copy of it, whose `str` is ``message``."""
+    """Return an exception, or a copy of it, that shows ``message``: by `str`, or else in a note."""
     if str(error) == message:
+        return error
+    if _needs_exact_class(type(error)):
+        vars(error)["__notes__"] = [printable(message)]  # `add_note` fails for a frozen dataclass.
         return error
     if not error.args and type(error).__str__ is BaseException.__str__:
         object.__setattr__(error, "args", (message,))
@@ -270,6 +273,12 @@ def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exc
         attributes = vars(error) | values | {_MESSAGE_ATTRIBUTE: message}
         return _create_with_message(type(error), error.args, attributes)
     return error
+
+
+def _needs_exact_class(cls: type) -> bool:
+    """Return whether a subclass could compare unequal, or replace the class in a registry."""
+    bases = set(cls.__mro__) - {object, typing.Generic}
+    return any(vars(base).keys() & {"__eq__", "__init_subclass__"} for base in bases)
 
 
 def _create_with_message(cls: type, args: Any, attributes: dict[str, Any]) -> Exception:

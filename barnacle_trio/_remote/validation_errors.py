@@ -15,11 +15,13 @@ from barnacle_trio._conversion.api import ConversionError, converter_for
 
 
 class ValidationFormat(NamedTuple):
-    """How the errors within one library's `ValidationError` become plain data, and back."""
+    """The functions that convert a library's `ValidationError` to plain data, and rebuild it."""
 
     dump: Callable[[Any], Any]
     load: Callable[[Any, Any], Exception]  # Takes the listed class and the data.
-    attributes: tuple[str, ...] = ()  # The data replaces these.
+    attributes: tuple[
+        str, ...
+    ] = ()  # Attributes that are not sent, because the data includes them.
 
 
 def find_format(cls: type[Exception]) -> ValidationFormat | None:

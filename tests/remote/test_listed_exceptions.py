@@ -123,6 +123,35 @@ async def test_subclass_keeps_its_message_and_arguments(error, listed):
         assert copy.args == error.args
 
 
+@dataclass(frozen=True)
+class Declined(Exception):
+    card: str
+
+
+class Registered(Exception):
+    by_name: ClassVar = {}
+
+    def __init_subclass__(cls):
+        cls.by_name[cls.__name__] = cls
+
+
+class Refused(Registered):
+    pass
+
+
+@pytest.mark.parametrize("listed", [Declined, Refused])
+async def test_class_with_equality_or_a_registry_arrives_as_itself(listed):
+    class Expired(listed):
+        def __str__(self):
+            return "the card has expired"
+
+    arrived = await send(Expired("4242"), listed)
+    assert type(arrived) is listed
+    assert arrived.args == ("4242",)
+    assert notes(arrived) == "the card has expired"
+    assert Registered.by_name["Refused"] is Refused
+
+
 class Account(pydantic.BaseModel):
     age: int = pydantic.Field(gt=0)
     tags: list[int] = []
