@@ -113,8 +113,11 @@ def test_anyio(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("plugin", "count"), [("trio", 1), ("asyncio", 1), ("anyio", 2)])
-def test_documented_example(tmp_path, plugin, count):
+@pytest.mark.parametrize(
+    ("index", "plugin", "count"),
+    [(0, "trio", 1), (0, "asyncio", 1), (0, "anyio", 2), (1, "asyncio", 1)],
+)
+def test_documented_example(tmp_path, index, plugin, count):
     page = (ROOT / "docs/guides/testing.md").read_text(encoding="utf-8")
-    example = re.search(r"```py\n(.*?)```", page, re.DOTALL)[1]
+    example = re.findall(r"```py\n(.*?)```", page, re.DOTALL)[index]
     assert run_pytest(tmp_path, plugin, example).startswith(f"{count} passed")
