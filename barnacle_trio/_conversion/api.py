@@ -19,6 +19,7 @@ __all__ = [
     "DefaultsToNone",
     "Style",
     "converter_for",
+    "from_command_line",
     "from_term",
     "namespace_of",
     "register_conversion",
@@ -62,9 +63,22 @@ class Converter:
             raise ConversionError(_TOO_DEEP) from None
 
 
-def converter_for(annotation: Any, style: Style = "elixir") -> Converter:
-    """Return the converter for an annotation, or raise `ConfigurationError` if there is none."""
-    return Converter(_conversion_for(annotation, style))
+def converter_for(
+    annotation: Any, style: Style = "elixir", *, is_strict: bool = False
+) -> Converter:
+    """Return the converter for an annotation, or raise `ConfigurationError` if there is none.
+
+    A validator that raises `ValueError` always refuses the value. Any other exception does so only
+    if ``is_strict``, which is for workers: elsewhere, the validator may just lack their database.
+    """
+    return Converter(_conversion_for(annotation, style, is_strict))
+
+
+def from_command_line(text: str, annotation: Any) -> Any:
+    """Return the value for an argument of ``barnacle call``. It raises what `from_term` raises."""
+    from .registry import command_line_conversion
+
+    return Converter(command_line_conversion(annotation)).load(text)
 
 
 def term_kinds(
@@ -78,12 +92,12 @@ def term_kinds(
     return kinds_of(_conversion_for(annotation, style))
 
 
-def _conversion_for(annotation: Any, style: Style) -> Conversion:
+def _conversion_for(annotation: Any, style: Style, is_strict: bool = False) -> Conversion:
     from .registry import conversion_for
 
     if style not in get_args(Style):
         raise ConfigurationError(f"style must be 'elixir' or 'gleam', got {style!r}")
-    return conversion_for(annotation, style)
+    return conversion_for(annotation, style, is_strict)
 
 
 def to_term(value: object, type: Any = Any, *, style: Style = "elixir") -> Any:  # noqa: A002
@@ -118,7 +132,7 @@ def from_term(term: Any, type: Any = Any, *, style: Style = "elixir") -> Any:  #
       ConversionError: the term does not match the annotation.
       ConfigurationError: the annotation is not supported.
     """
-    return converter_for(type, style).load(term)
+    return converter_for(type, style, is_strict=True).load(term)
 
 
 def register_conversion(

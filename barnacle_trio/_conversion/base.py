@@ -33,6 +33,8 @@ class Conversion:
       shapes: the terms that ``dump`` returns.
       also_loads: the classes of other terms, some of which ``load`` accepts.
       delegates: conversions whose terms ``dump`` returns too, such as the members of a union.
+      elements: the conversions within a container: of its items, or of its keys and its values.
+      has_constraints: whether this conversion, or one within it, checks constraints.
       unchanged: a class whose instances are their own terms, so that loops can skip the call.
       is_literal: whether the annotation is a `Literal`.
       fields: the fields of a record that is sent as a map.
@@ -47,6 +49,8 @@ class Conversion:
     shapes: Set[Shape] = frozenset()
     also_loads: Set[type] = frozenset()
     delegates: Sequence[Conversion] = ()
+    elements: Sequence[Conversion] = ()
+    has_constraints: bool = False
     unchanged: type | None = None
     is_literal: bool = False
     fields: Mapping[str, Conversion] = field(default_factory=dict)
@@ -61,12 +65,16 @@ class Resolver(Protocol):
     """Provides a container's conversion with the conversions of its elements."""
 
     style: Style
+    is_strict: bool  # See `api.converter_for`.
 
     def resolve(self, annotation: Any) -> Conversion:
         """Return a conversion. In a recursive type, only its functions and name are set yet."""
 
     def for_fields(self, *, checks_constraints: bool) -> Resolver:
         """Return the resolver for the fields of a record, which may check constraints itself."""
+
+    def without_constraints(self) -> Resolver:
+        """Return a resolver that checks no constraints, not even in the fields of records."""
 
     def is_in_recursive_type(self) -> bool:
         """Return whether a conversion that is still being created was needed for itself."""

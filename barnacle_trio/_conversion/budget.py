@@ -79,7 +79,7 @@ def spend_bytes(count: int) -> None:
     if (budget := current_budget.get()) is not None:
         budget.bytes -= count
         if budget.bytes < 0:
-            raise too_large_error(budget.limits)
+            raise too_large_error(budget.limits, budget.limits.max_bytes - budget.bytes)
 
 
 def counted(items: Iterable[T]) -> Iterable[T]:

@@ -38,7 +38,7 @@ def enum_conversion(cls: type[Enum], _resolver: Resolver) -> Conversion:
         if type(value) is not cls:
             is_raw = type(value) in value_classes  # Django loads such values from the database.
             advice = f"pass the member, {cls.__name__}(value)" if is_raw else ""
-            raise mismatch(cls.__name__, value, advice)
+            raise mismatch(cls.__name__, value, advice, classes=[cls])
         if value.name not in terms:  # `_missing_` can create further instances.
             raise mismatch(cls.__name__, value, "it is not one of its declared members")
         return terms[value.name]
@@ -70,7 +70,7 @@ def literal_conversion(annotation: Any, resolver: Resolver) -> Conversion:
             if (base := built_in_base(type(value))) is not None and base in classes:
                 value = as_exactly(base, value)
         if type(value) not in classes or (type(value), value) not in terms:
-            raise mismatch(name, value)
+            raise mismatch(name, value, classes=classes)
         return terms[type(value), value]
 
     def load(term: Any) -> Any:

@@ -43,7 +43,10 @@ def convert_items(
 
 
 def _convert_column(cls: type, items: list[Any]) -> list[Any] | None:
-    """Convert floats, strings or the bytes of strings. Return None if one of them is unusual."""
+    """Convert items of the class ``cls`` in bulk: copy floats, encode strings, or decode bytes.
+
+    Return None if an item needs the conversion for single values, as NaN or invalid UTF-8 does.
+    """
     if cls is float:
         return items.copy() if all(map(math.isfinite, items)) else None
     with suppress(UnicodeError):

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import cache
+from functools import cache, reduce
+from itertools import groupby
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin
 from uuid import UUID
 
-from .base import Conversion, Resolver
-from .errors import rejected_by_pydantic
-from .hints import alternatives, imported_class, is_pydantic_marker, name_of
+from barnacle_trio._util.callables import function_name
+from .base import Conversion, Convert, Resolver
+from .errors import ConversionError, rejected, rejected_by_pydantic
+from .hints import PYDANTIC_MARKERS, alternatives, imported_class, name_of
 from .scalars import from_numpy_scalar
 from .text_types import is_url
 
@@ -24,17 +26,21 @@ logger = logging.getLogger("barnacle_trio.rpc")
 _LIBRARIES = {"annotated_types", "msgspec", "pydantic"}
 
 # Classes of these libraries by name, because they are imported only if the program uses them.
-_CHECKED = {"AfterValidator", "AllowInfNan", "BaseMetadata", "GroupedMetadata", "UrlConstraints"}
-_CHECKED |= {"UuidVersion"}
+_USER_CODE = {"AfterValidator", "Not", "Predicate"}
+_CHECKED = {"AllowInfNan", "BaseMetadata", "UrlConstraints", "UuidVersion"}
+_CHECKED |= {*_USER_CODE, *PYDANTIC_MARKERS}
 _NOT_CONSTRAINTS = {"FailFast", "Strict", "Unit"}  # The conversion is strict anyway.
 _UNCHECKABLE = {
     "BeforeValidator": "it expects raw input",
     "PlainValidator": "it expects raw input",
     "WrapValidator": "it expects raw input",
+    "ValidateAs": "it expects raw input",
     "PathType": "it depends on the machine",
-    "Timezone": "pydantic does not support it",
     "Meta": "pydantic does not support it",
 }
+# These have a schema of their own, but it demands nothing of a value that has the annotated type.
+_ONLY_FORMATS = {"Discriminator", "EncodedBytes", "EncodedStr", "InstanceOf", "Json", "Tag"}
+_ONLY_FORMATS |= {"PlainSerializer", "SerializeAsAny", "WrapSerializer"}
 
 # Pydantic checks other values as `Any`, so that it does not validate their contents again.
 _SCALARS = (str, bytes, int, float, Decimal, UUID, date, time, datetime, timedelta)
@@ -45,15 +51,16 @@ def with_constraints(conversion: Conversion, annotation: Any, resolver: Resolver
     members = alternatives(annotation)
     if any(member is Any and not metadata for member, metadata in members):
         return conversion
-    validators = [list(_validators(member, metadata)) for member, metadata in members]
+    validators = [
+        list(_validators(member, metadata, is_strict=resolver.is_strict))
+        for member, metadata in members
+    ]
     if not any(validators):
         return conversion
 
     # In `PositiveInt | Literal[-1]`, one member that accepts the value is enough.
-    checks = [
-        (_membership_test(member, resolver), member_validators)
-        for (member, _metadata), member_validators in zip(members, validators, strict=True)
-    ]
+    tests = _membership_tests([member for member, _metadata in members], resolver)
+    checks = list(zip(tests, validators, strict=True))
     name = name_of(annotation)
     validation_error = imported_class("pydantic_core", "ValidationError")
 
@@ -81,72 +88,209 @@ def with_constraints(conversion: Conversion, annotation: Any, resolver: Resolver
         check(value)
         return value
 
-    if len(checks) == 1:  # It also checks an int for `float`, and a tuple for `Sequence`.
-        checks = [(lambda _value: True, validators[0])]
-    return dataclasses.replace(conversion, dump=dump, load=load, unchanged=None)
+    return dataclasses.replace(
+        conversion, dump=dump, load=load, unchanged=None, has_constraints=True
+    )
 
 
-def _membership_test(member: Any, resolver: Resolver) -> Callable[[Any], bool]:
-    """Return a function that tells which values of a union belong to one of its members."""
-    if member is Any:
-        return lambda value: value is not None
-    if get_origin(member) is Literal:
-        choices = get_args(member)
-        return lambda value: any(isinstance(value, type(one)) and value == one for one in choices)
-    conversion = resolver.resolve(member)
-    return lambda value: isinstance(value, tuple(conversion.classes))
+def skips_validation(annotation: Any) -> bool:
+    """Return whether ``SkipValidation`` turns off the constraints within an annotation."""
+    return all(
+        member is NoneType or any("SkipValidation" in _class_names(item) for item in metadata)
+        for member, metadata in alternatives(annotation)
+    )
 
 
-def _validators(member: Any, metadata: Sequence[Any]) -> Iterator[Callable[[Any], Any]]:
-    if member is NoneType:
-        return
-    for item in metadata:
-        names = {
-            cls.__name__
-            for cls in type(item).__mro__
-            if cls.__module__.partition(".")[0] in _LIBRARIES
-        }
-        if "FieldInfo" in names:
-            yield from _validators(member, item.metadata)
-        elif uncheckable := names & _UNCHECKABLE.keys():
-            _warn_once(_label(member, item), _UNCHECKABLE[uncheckable.pop()])
-        elif is_pydantic_marker(item) or (names & _CHECKED and not names & _NOT_CONSTRAINTS):
-            try:
-                yield _validator(member, item)
-            except ImportError as error:
-                _warn_once(_label(member, item), f"a package is missing: {error}")
-            except Exception as error:
-                _warn_once(_label(member, item), f"pydantic raised {type(error).__name__}")
+def accepting_default(
+    checked: Conversion, unchecked: Conversion, get_default: Callable[[], Any]
+) -> Conversion:
+    """Exempt the default of a field from the field's constraints, as pydantic does."""
 
-
-def _validator(member: Any, constraint: Any) -> Callable[[Any], Any]:
-    """Return a function that returns the validated value, or raises pydantic's error."""
-    from pydantic import AfterValidator, TypeAdapter, ValidationError
-
-    base: Any = member if member in _SCALARS or is_url(member) else Any
-    annotation: Any = constraint if is_pydantic_marker(constraint) else Annotated[base, constraint]
-    validate_python = TypeAdapter(annotation).validate_python
-    may_mutate = base is Any and isinstance(constraint, AfterValidator)  # It may sort a list, say.
-
-    def validate(value: Any) -> Any:
+    def is_default(value: Any) -> bool:
         try:
-            return validate_python(deepcopy(value) if may_mutate else value)
+            return bool(unchecked.dump(value) == unchecked.dump(get_default()))
+        except ConversionError:
+            return False
+
+    def dump(value: Any) -> Any:
+        try:
+            return checked.dump(value)
+        except ConversionError:
+            if not is_default(value):
+                raise
+        return unchecked.dump(value)
+
+    def load(term: Any) -> Any:
+        try:
+            return checked.load(term)
+        except ConversionError:
+            if not is_default(value := unchecked.load(term)):
+                raise
+        return value
+
+    return dataclasses.replace(checked, dump=dump, load=load)
+
+
+def _membership_tests(members: list[Any], resolver: Resolver) -> list[Callable[[Any], bool]]:
+    """Return a function for each member of a union that tells whether a value belongs to it."""
+    if len(members) == 1:  # It also checks an int for `float`, and a tuple for `Sequence`.
+        return [lambda _value: True]
+
+    def test_for(member: Any) -> Callable[[Any], bool]:
+        if member is Any:
+            return lambda value: value is not None
+        if get_origin(member) is Literal:
+            choices = get_args(member)
+            return lambda value: any(isinstance(value, type(c)) and value == c for c in choices)
+
+        # In `date | datetime`, a datetime belongs only to the second member.
+        own = resolver.resolve(member)
+        return lambda value: (
+            type(value) in own.classes
+            if type(value) in members
+            else isinstance(value, tuple(own.classes))
+        )
+
+    return list(map(test_for, members))
+
+
+def _class_names(item: Any) -> set[str]:
+    """Return the names of the libraries' classes that a metadata item is, or is an instance of."""
+    classes = (item if isinstance(item, type) else type(item)).__mro__
+    return {cls.__name__ for cls in classes if cls.__module__.partition(".")[0] in _LIBRARIES}
+
+
+def _flatten(metadata: Iterable[Any]) -> list[Any]:
+    """Replace groups, such as ``Field(...)``, by their items, and apply ``SkipValidation``."""
+    items = []
+    for item in metadata:
+        names = _class_names(item)
+        if "FieldInfo" in names:
+            items += _flatten(item.metadata)
+        elif "GroupedMetadata" in names:
+            items += _flatten(item)
+        elif "SkipValidation" in names:
+            items.clear()
+        else:
+            items.append(item)
+    return items
+
+
+def _is_checkable(member: Any, item: Any) -> bool:
+    """Return whether an item is a constraint that can be checked. Warn of other constraints."""
+    names = _class_names(item)
+    if member is NoneType:  # Pydantic passes None to no other constraint of `T | None`.
+        return "AfterValidator" in names
+    if names & _CHECKED:
+        return not names & _NOT_CONSTRAINTS
+
+    if uncheckable := names & _UNCHECKABLE.keys():
+        _warn_once(_label(member, item), _UNCHECKABLE[uncheckable.pop()])
+    elif hasattr(item, "__get_pydantic_core_schema__") and not names & _ONLY_FORMATS:
+        _warn_once(_label(member, item), "its own schema may expect raw input")
+    return False
+
+
+def _validators(member: Any, metadata: Sequence[Any], *, is_strict: bool) -> Iterator[Convert]:
+    """Yield functions that return the validated value, or raise pydantic's error."""
+    constraints = [item for item in _flatten(metadata) if _is_checkable(member, item)]
+    for is_user_code, group in groupby(constraints, lambda c: bool(_class_names(c) & _USER_CODE)):
+        if is_user_code:
+            validators = [_user_validator(member, item, is_strict=is_strict) for item in group]
+        else:
+            validators = [_built_in_validator(member, list(group))]
+        yield from filter(None, validators)
+
+
+def _built_in_validator(member: Any, constraints: list[Any]) -> Convert | None:
+    """Check adjacent constraints together: pydantic strips a string before it checks its length."""
+    adapters = [(item, _adapter(member, item)) for item in constraints]
+    usable = [(item, adapter) for item, adapter in adapters if adapter is not None]
+    if not usable:
+        return None
+    together = usable[0][1] if len(usable) == 1 else _adapter(member, *(i for i, _ in usable))
+    from pydantic import ValidationError
+
+    def apply(value: Any, step: tuple[Any, Any]) -> Any:
+        item, adapter = step
+        try:
+            return adapter.validate_python(value)
         except (ValidationError, RecursionError):
             raise
         except Exception as error:  # For example, `Gt(0)` for a string.
-            _warn_once(_label(member, constraint), f"it raised {type(error).__name__}")
+            _warn_once(_label(member, item), f"it raised {type(error).__name__}")
             return value
+
+    def validate(value: Any) -> Any:
+        try:
+            return together.validate_python(value)
+        except ValidationError:
+            raise
+        except Exception:  # Skip only the constraint that cannot be applied.
+            return reduce(apply, usable, value)
 
     return validate
 
 
+def _user_validator(member: Any, constraint: Any, *, is_strict: bool) -> Convert | None:
+    if (adapter := _adapter(member, constraint)) is None:
+        return None
+    from pydantic import AfterValidator, ValidationError
+
+    label = _label(member, constraint)
+    may_mutate = member not in _SCALARS and isinstance(constraint, AfterValidator)  # It may sort.
+    # A validator may not expect None: as the value, or in place of the other fields in its `info`.
+    takes_info = adapter.core_schema.get("function", {}).get("type") == "with-info"
+    not_applicable = (TypeError, AttributeError) if takes_info or member is NoneType else ()
+
+    def validate(value: Any) -> Any:
+        try:
+            argument = deepcopy(value) if may_mutate else value
+        except Exception:
+            _warn_once(label, "the value cannot be copied")
+            return value
+
+        try:
+            return adapter.validate_python(argument)
+        except (ValidationError, RecursionError):
+            raise
+        except not_applicable as error:
+            _warn_once(label, f"it raised {type(error).__name__}")
+        except Exception as error:
+            if is_strict:
+                raise rejected(name_of(member), error, value) from error
+            remedy = "Workers refuse such a value; raise ValueError to refuse it here too"
+            _warn_once(label, f"it raised {type(error).__name__}", remedy)
+        return value
+
+    return validate
+
+
+def _adapter(member: Any, *constraints: Any) -> Any:
+    """Return pydantic's `TypeAdapter` for constraints, or warn and return None."""
+    base: Any = member if member in _SCALARS or is_url(member) else Any
+    try:
+        from pydantic import TypeAdapter
+
+        adapter: Any = TypeAdapter(Annotated[base, *constraints])
+        if adapter.core_schema != TypeAdapter(base).core_schema:
+            return adapter
+        reason = "pydantic does not support it"
+    except ImportError as error:
+        reason = f"a package is missing: {error}"
+    except Exception as error:
+        reason = f"pydantic raised {type(error).__name__}"
+    _warn_once(_label(member, constraints[-1]), reason)
+    return None
+
+
 def _label(member: Any, constraint: Any) -> str:
-    name = constraint.__name__ if is_pydantic_marker(constraint) else type(constraint).__name__
+    name = (constraint if isinstance(constraint, type) else type(constraint)).__name__
+    if hasattr(constraint, "func"):
+        name += f"({function_name(constraint.func)})"
     return f"{name} on {name_of(member)}"
 
 
 @cache
-def _warn_once(label: str, reason: str) -> None:
-    logger.warning(
-        "the constraint %s is skipped, because %s. Check the value in the function", label, reason
-    )
+def _warn_once(label: str, reason: str, remedy: str = "Check the value in the function") -> None:
+    logger.warning("the constraint %s is skipped, because %s. %s", label, reason, remedy)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, abc
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Tuple, get_args  # noqa: UP035
 
 from barnacle_trio._errors import ConfigurationError
@@ -151,7 +152,7 @@ def _sequence_conversion(annotation: Any, item: Conversion, arrives_as: type) ->
         items = convert_items(item.load, term, item.unchanged)
         return items if arrives_as is list else arrives_as(items)
 
-    return Conversion(name, dump, load, {arrives_as}, {(list,)}, {arrives_as})
+    return Conversion(name, dump, load, {arrives_as}, {(list,)}, {arrives_as}, elements=[item])
 
 
 def list_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -184,7 +185,7 @@ def tuple_conversion(annotation: Any, resolver: Resolver) -> Conversion:
         spend_elements(len(items))
         return convert(dumps, as_exactly(tuple, value) if isinstance(value, tuple) else value)
 
-    return Conversion(name, dump, lambda term: convert(loads, term), {tuple}, {(tuple,)})
+    return Conversion(name, dump, partial(convert, loads), {tuple}, {(tuple,)}, elements=items)
 
 
 def set_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -201,7 +202,7 @@ def set_conversion(annotation: Any, resolver: Resolver) -> Conversion:
         return SETS[cls](load_set(member.load, term))
 
     shape = (tuple, _GLEAM_SET) if is_gleam else (STRUCT, MAP_SET)
-    return Conversion(name_of(annotation), dump, load, {SETS[cls]}, {shape})
+    return Conversion(name_of(annotation), dump, load, {SETS[cls]}, {shape}, elements=[member])
 
 
 def dict_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -217,7 +218,7 @@ def dict_conversion(annotation: Any, resolver: Resolver) -> Conversion:
         pairs = term.items() if is_map(term) else term
         return load_dict(key.load_key or key.load, item.load, pairs)
 
-    return Conversion(name, dump, load, {dict}, {(dict,)}, {list})
+    return Conversion(name, dump, load, {dict}, {(dict,)}, {list}, elements=[key, item])
 
 
 def _is_keyword_list(term: Any) -> bool:

@@ -25,7 +25,7 @@ def custom_conversion(custom: CustomType, resolver: Resolver) -> Conversion:
 
     def dump(value: Any) -> Any:
         if not isinstance(value, custom.cls):
-            raise mismatch(name, value)
+            raise mismatch(name, value, classes=[custom.cls])
         return sent_as.dump(call_user_code(name, custom.dump, value))
 
     def load(term: Any) -> Any:

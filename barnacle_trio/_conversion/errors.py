@@ -56,7 +56,19 @@ class ConversionError(BarnacleError, ValueError):
         return f"{position}: {self._problem}" if position else self._problem
 
 
-def mismatch(expected: str, got: object, advice: str = "") -> ConversionError:
+def mismatch(
+    expected: str, got: object, advice: str = "", *, classes: Iterable[type] = ()
+) -> ConversionError:
+    """Return the error for a wrong value. ``classes`` are those that ``expected`` stands for."""
+    actual = type(got)
+    for cls in classes:
+        if cls is not actual and cls.__name__ == actual.__name__:
+            return ConversionError(
+                f"expected {cls.__module__}.{cls.__qualname__}, got an instance of "
+                f"{actual.__module__}.{actual.__qualname__}, a different class of the same name: "
+                "check that its module is not reloaded, or imported under two names"
+            )
+
     problem = f"expected {expected}, got {describe(got)}"
     return ConversionError(f"{problem}: {advice}" if advice else problem)
 
@@ -66,7 +78,7 @@ def wrong_class(cls: type, value: object) -> ConversionError:
     name = cls.__name__
     if isinstance(value, cls) and not isinstance(value, bool):
         return mismatch(name, value, f"it would arrive as {name}, so convert it to one")
-    return mismatch(name, value)
+    return mismatch(name, value, classes=[cls])
 
 
 def call_user_code(name: str, function: Callable[..., Any], /, *args: Any) -> Any:

@@ -34,7 +34,7 @@ _Metadata: TypeAlias = tuple[Any, ...]
 _QUALIFIERS = frozenset({"Final", "NotRequired", "ReadOnly", "Required"})
 
 # These names of pydantic only select a validator. The values have built-in types.
-_PYDANTIC_MARKERS = {
+PYDANTIC_MARKERS = {
     "EmailStr": str,
     "PastDate": date,
     "FutureDate": date,
@@ -110,8 +110,8 @@ def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
         inner = Any
     elif get_origin(annotation) is Annotated or qualifier_of(annotation):
         inner, metadata = get_args(annotation)[0], get_args(annotation)[1:] + metadata
-    elif is_pydantic_marker(annotation):
-        inner, metadata = _PYDANTIC_MARKERS[annotation.__name__], (annotation, *metadata)
+    elif _is_pydantic_name(annotation, PYDANTIC_MARKERS):
+        inner, metadata = PYDANTIC_MARKERS[annotation.__name__], (annotation, *metadata)
     elif _is_pydantic_name(annotation, {"JsonValue"}):
         inner = Any
     elif isinstance(annotation, NewType):
@@ -126,10 +126,6 @@ def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
     else:
         return annotation, metadata
     return _peel(inner, metadata)
-
-
-def is_pydantic_marker(annotation: Any) -> bool:
-    return _is_pydantic_name(annotation, _PYDANTIC_MARKERS)
 
 
 def _is_pydantic_name(annotation: Any, names: Container[str | None]) -> bool:

@@ -23,12 +23,16 @@ _Create: TypeAlias = Callable[[dict[str, Any]], Any]
 
 @dataclass(frozen=True)
 class Field:
-    """A field of a record. A received term may lack it unless it is required."""
+    """A field of a record. A received term may lack it unless it is required.
+
+    ``get_default`` is set if the field has a default, and the class does not check constraints.
+    """
 
     name: str
     annotation: Any
     is_required: bool
     defaults_to_none: bool = False
+    get_default: Callable[[], Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -98,7 +102,9 @@ def _inspect_dataclass(annotation: Any) -> RecordClass:
         has_default = not (field.default is field.default_factory is dataclasses.MISSING)
         default = getattr(field.default, "default", field.default) if is_pydantic else field.default
         is_required = field.init and not has_default
-        fields.append(Field(field.name, hints[field.name], is_required, default is None))
+        get_default = None if is_pydantic else _default_getter(default, field.default_factory)
+        hint = hints[field.name]
+        fields.append(Field(field.name, hint, is_required, default is None, get_default))
 
     if is_pydantic:
         config = getattr(cls, "__pydantic_config__", {})
@@ -128,6 +134,7 @@ def _inspect_attrs_class(annotation: Any) -> RecordClass:
             hints.get(field.name, field.type or Any),
             is_required=field.init and field.default is attrs.NOTHING,
             defaults_to_none=field.default is None,
+            get_default=_attrs_default_getter(field.default),
         )
         for field in attrs.fields(cls)
     ]
@@ -136,10 +143,22 @@ def _inspect_attrs_class(annotation: Any) -> RecordClass:
     create = _constructor(cls, fields, parameters)
     may_change = (
         hasattr(cls, "__attrs_post_init__")
-        or any(field.converter for field in attrs.fields(cls))
+        or any(field.converter or field.validator for field in attrs.fields(cls))
         or _has_custom_assignment(cls, fields)
     )
     return RecordClass(cls.__name__, {cls}, fields, create, may_change_fields=may_change)
+
+
+def _default_getter(default: Any, factory: Any = dataclasses.MISSING) -> Callable[[], Any] | None:
+    if factory is not dataclasses.MISSING:
+        return lambda: call_user_code("default", factory)
+    return None if default is dataclasses.MISSING else lambda: default
+
+
+def _attrs_default_getter(default: Any) -> Callable[[], Any] | None:
+    if type(default).__name__ == "Factory":  # To type checkers, `attrs.Factory` is a function.
+        return None if default.takes_self else _default_getter(None, default.factory)
+    return None if default is attrs.NOTHING else _default_getter(default)
 
 
 def _has_custom_assignment(cls: Any, fields: list[Field]) -> bool:
@@ -196,10 +215,11 @@ def _constructor(cls: type, fields: list[Field], parameters: dict[str, str]) -> 
 def _inspect_named_tuple(annotation: Any) -> RecordClass:
     cls, hints = class_of(annotation), field_hints(annotation)
     defaults = cls._field_defaults
-    fields = [
-        Field(name, hints.get(name, Any), name not in defaults, defaults.get(name, MISSING) is None)
-        for name in cls._fields
-    ]
+    fields = []
+    for name in cls._fields:
+        hint, default = hints.get(name, Any), defaults.get(name, dataclasses.MISSING)
+        is_required = name not in defaults
+        fields.append(Field(name, hint, is_required, default is None, _default_getter(default)))
     is_derived = "_fields" not in vars(cls)  # Only a subclass can override `__new__`.
     return RecordClass(
         cls.__name__, {cls}, fields, lambda values: cls(**values), may_change_fields=is_derived
@@ -254,7 +274,10 @@ def _inspect_pydantic_model(cls: Any) -> RecordClass:
 
 
 def _get_column(row: Any, name: str, default: Any) -> Any:
-    """After a commit, reading a column queries the database, which can fail."""
+    """Read a field of a SQLModel row, like `getattr`.
+
+    A commit expires the row, so this may query the database. A failure raises `ConversionError`.
+    """
     return call_user_code(type(row).__name__, lambda: getattr(row, name, default))
 
 

@@ -10,6 +10,7 @@ from barnacle_trio.etf import Atom, Map
 from barnacle_trio.etf import _speed as compiled
 from .base import MISSING, Conversion, Convert, Resolver, decoded_atom, shape_of
 from .budget import spend_elements
+from .constraints import accepting_default
 from .defaults import needs_none, or_none
 from .errors import ConversionError, call_user_code, mismatch, raise_rejected
 from .hints import name_of, replace_self
@@ -30,7 +31,11 @@ def record_conversion(annotation: Any, resolver: Resolver) -> Conversion:
     for field in record.fields:
         try:
             hint = replace_self(field.annotation, annotation)
-            conversions[field.name] = resolver.resolve(hint)
+            conversion = resolver.resolve(hint)
+            if conversion.has_constraints and field.get_default is not None:
+                unchecked = resolver.without_constraints().resolve(hint)
+                conversion = accepting_default(conversion, unchecked, field.get_default)
+            conversions[field.name] = conversion
             if field.defaults_to_none and needs_none(hint, resolver):
                 nullable.add(field.name)
         except ConfigurationError as error:
@@ -215,7 +220,7 @@ def _wrong_record(record: RecordClass, value: Any) -> ConversionError:
             "a Literal field that tells them apart"
         )
         return mismatch(record.name, value, advice)
-    return mismatch(record.name, value)
+    return mismatch(record.name, value, classes=record.classes)
 
 
 def _missing_field(record: RecordClass) -> ConversionError:

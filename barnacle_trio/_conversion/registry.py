@@ -25,7 +25,8 @@ from . import (
 )
 from .base import Conversion, Resolver, Style
 from .budget import tracking_references
-from .constraints import with_constraints
+from .command_line import term_for_text
+from .constraints import skips_validation, with_constraints
 from .custom import CustomType, custom_conversion
 from .defaults import DefaultsToNone, defaults_to_none_conversion
 from .hints import class_of, is_subclass, is_union, name_of, unwrap
@@ -59,20 +60,30 @@ _RULES: list[tuple[Callable[[Any], bool], _Factory]] = [
 
 _lock = threading.RLock()
 _custom_types: dict[type, CustomType] = {}
-_cache: dict[tuple[Any, Style], Conversion] = {}
+_cache: dict[tuple[Any, Style, bool], Conversion] = {}
 
 
-def conversion_for(annotation: Any, style: Style) -> Conversion:
+def conversion_for(annotation: Any, style: Style, is_strict: bool = False) -> Conversion:
     try:
-        return _cache[annotation, style]
+        return _cache[annotation, style, is_strict]
     except (KeyError, TypeError):
         pass
 
     with _lock:
-        conversion = _Resolver(style).resolve_completely(annotation)
+        conversion = _Resolver(style, is_strict).resolve_completely(annotation)
         if _is_hashable(annotation):
-            _cache[annotation, style] = conversion
+            _cache[annotation, style, is_strict] = conversion
         return conversion
+
+
+def command_line_conversion(annotation: Any) -> Conversion:
+    """Return a conversion whose ``load`` takes an argument of ``barnacle call`` as it was typed."""
+    conversion = conversion_for(annotation, "elixir", is_strict=True)
+    return dataclasses.replace(
+        conversion,
+        load=lambda text: conversion.load(term_for_text(text, conversion)),
+        unchanged=None,
+    )
 
 
 def register(custom: CustomType) -> None:
@@ -87,10 +98,12 @@ def register(custom: CustomType) -> None:
 class _Resolver:
     """Creates the conversions for one annotation and for all annotations within it."""
 
-    def __init__(self, style: Style) -> None:
+    def __init__(self, style: Style, is_strict: bool) -> None:
         self.style = style
+        self.is_strict = is_strict
         self._checks_constraints = True
-        self._conversions: dict[tuple[Any, bool], Conversion] = {}
+        self._records_check_constraints = True
+        self._conversions: dict[tuple[Any, bool, bool], Conversion] = {}
         self._unfinished: dict[Conversion, bool] = {}  # Whether each was needed for itself.
         self._callbacks: list[Callable[[], None]] = []
 
@@ -113,20 +126,25 @@ class _Resolver:
 
     def for_fields(self, *, checks_constraints: bool) -> Resolver:
         resolver = copy.copy(self)  # They share the conversions and the callbacks.
-        resolver._checks_constraints = checks_constraints
+        resolver._checks_constraints = checks_constraints and self._records_check_constraints
+        return resolver
+
+    def without_constraints(self) -> _Resolver:
+        resolver = copy.copy(self)
+        resolver._checks_constraints = resolver._records_check_constraints = False
         return resolver
 
     def resolve(self, annotation: Any) -> Conversion:
-        conversion = self._resolve_unwrapped(unwrap(annotation))
+        inner = self.without_constraints() if skips_validation(annotation) else self
+        conversion = inner._resolve_unwrapped(unwrap(annotation))
         if self._checks_constraints:
             return with_constraints(conversion, annotation, self)
         return conversion
 
     def _resolve_unwrapped(self, annotation: Any) -> Conversion:
-        create = _factory_for(annotation)
         if not _is_hashable(annotation):  # `Annotated` can contain anything.
-            return create(annotation, self)
-        key = (annotation, self._checks_constraints)
+            return self._create(annotation)
+        key = (annotation, self._checks_constraints, self._records_check_constraints)
         if key in self._conversions:
             if self._conversions[key] in self._unfinished:
                 self._unfinished[self._conversions[key]] = True
@@ -140,11 +158,17 @@ class _Resolver:
         )
         self._conversions[key] = conversion
         self._unfinished[conversion] = False
-        created = create(annotation, self)
+        created = self._create(annotation)
         for field in dataclasses.fields(Conversion):
             setattr(conversion, field.name, getattr(created, field.name))
         if self._unfinished.pop(conversion):
             conversion.dump = tracking_references(conversion.dump)
+        return conversion
+
+    def _create(self, annotation: Any) -> Conversion:
+        conversion = _factory_for(annotation)(annotation, self)
+        parts = (*conversion.delegates, *conversion.elements, *conversion.fields.values())
+        conversion.has_constraints |= any(part.has_constraints for part in parts)
         return conversion
 
 

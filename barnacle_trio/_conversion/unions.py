@@ -140,7 +140,7 @@ class _Union:
         for member in sorted(self._members, key=rank):
             with suppress(ConversionError):
                 return member.dump(value)
-        raise mismatch(self._name, value)
+        raise mismatch(self._name, value, classes=self._by_class)
 
     def _member_for_value(self, value: Any) -> Conversion | None:
         candidates = self._by_class.get(type(value), [])

@@ -6,22 +6,26 @@ import inspect
 import typing
 from collections import abc
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from inspect import Parameter
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from barnacle_trio._conversion.api import (
     ConversionError,
     DefaultsToNone,
     Style,
     converter_for,
+    from_command_line,
     namespace_of,
 )
-from barnacle_trio._conversion.hints import name_of
+from barnacle_trio._conversion.hints import imported_class, name_of
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import signature_of
 from barnacle_trio.etf import Atom
-from .protocol import ARGS, KWARGS, named_items
+from .protocol import ARGS, KWARGS, TYPED, named_items
+
+MAX_COMMAND_LINE_BYTES = 2 * 1024 * 1024  # As on Linux.
 
 _ASYNC_ITERATORS = (abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator)
 _ITERATORS = (abc.Iterator, abc.Generator, *_ASYNC_ITERATORS)
@@ -35,6 +39,16 @@ class _Slot(NamedTuple):
     annotation: Any
     dump: Callable[[Any], Any]
     load: Callable[[Any], Any]
+
+    def load_typed(self, term: Any, text: bytes | None) -> Any:
+        """Load an argument of ``barnacle call``: from its term if possible, or else its text."""
+        try:
+            return self.load(term)
+        except ConversionError:
+            if text is not None:
+                with suppress(ConfigurationError):  # Only the Gleam style supports the annotation.
+                    return from_command_line(text.decode(errors="replace"), self.annotation)
+            raise
 
 
 class Signature:
@@ -59,28 +73,28 @@ class Signature:
         self._extra_keywords: _Slot | None = None  # ``**kwargs``
         self._keys: dict[str, Atom] = {}
         self._indexes: dict[str, int] = {}  # Of the parameters that can be passed in both ways.
+        self._fields: dict[str, Any] = {}  # Of the parameters whose default is in a `Field()`.
         self._required: list[tuple[int | None, str | None]] = []  # Index and keyword.
         for parameter in self._signature.parameters.values():
             self._add_parameter(parameter, hints.get(parameter.name, Any))
         # The numbers of positional arguments that need no further check, if there are no keywords.
-        needs_keywords = any(index is None for index, _keyword in self._required)
-        self._plain_counts = range(
-            len(self._required), 0 if needs_keywords else len(self._positional) + 1
-        )
+        too_many = len(self._positional) + 1
+        needed = [too_many if index is None else index + 1 for index, _keyword in self._required]
+        self._plain_counts = range(max(needed, default=0), too_many)
 
         result = hints.get("return", Any)
         origin = typing.get_origin(result) or result
         self.is_stream = yields(function) or origin in _ITERATORS
         self.is_async_stream = origin in _ASYNC_ITERATORS
         if self.is_stream:
-            self._result = self._slot("item", self._item_type(result))
+            self._result = self._slot("item", self._item_type(result), is_result=True)
         elif origin is abc.Iterable:  # A declaration could mean a stream as well as a list.
             raise ConfigurationError(
                 f"{name}() does not yield, so its result cannot be an Iterable: annotate it as "
                 "list[...], or as Iterator[...] for a stream"
             )
         else:
-            self._result = self._slot("result", result)
+            self._result = self._slot("result", result, is_result=True)
 
     @property
     def result_annotation(self) -> Any:
@@ -110,6 +124,14 @@ class Signature:
         return {name: namespace.defer_names(hint) for name, hint in hints.items()}
 
     def _add_parameter(self, parameter: Parameter, annotation: Any) -> None:
+        field = parameter.default
+        if _is_pydantic_field(field):
+            annotation = Annotated[annotation, field]
+            if field.is_required():
+                parameter = parameter.replace(default=Parameter.empty)
+            else:
+                parameter = parameter.replace(default=field.default)
+                self._fields[parameter.name] = field
         if parameter.default is None:
             annotation = DefaultsToNone(annotation)
         slot = self._slot(parameter.name, annotation)
@@ -144,12 +166,14 @@ class Signature:
             )
         return next(iter(typing.get_args(annotation)), Any)
 
-    def _slot(self, position: str, annotation: Any) -> _Slot:
+    def _slot(self, position: str, annotation: Any, *, is_result: bool = False) -> _Slot:
         try:
-            converter = converter_for(annotation, self._style)
+            caller = converter_for(annotation, self._style)
+            worker = converter_for(annotation, self._style, is_strict=True)
         except ConfigurationError as error:
             raise ConfigurationError(f"{self.name}(): {position}: {error}") from None
-        return _Slot(position, annotation, converter.dump, converter.load)
+        sender, receiver = (worker, caller) if is_result else (caller, worker)
+        return _Slot(position, annotation, sender.dump, receiver.load)
 
     # -- arguments --------------------------------------------------------------------------------
 
@@ -193,16 +217,22 @@ class Signature:
 
         args: list[Any] = []
         slots = self._slots_for(len(terms))
+        texts = _typed_arguments(request[TYPED]) if TYPED in request else None
         try:
             for term in terms:
                 slot = slots[len(args)]
-                args.append(slot.load(term))
+                args.append(
+                    slot.load_typed(term, texts.get(len(args))) if texts else slot.load(term)
+                )
             for name, term in keywords.items():
                 slot = self._keyword_slot(name)
-                keywords[name] = slot.load(term)
+                keywords[name] = (
+                    slot.load_typed(term, texts.get(name.encode())) if texts else slot.load(term)
+                )
         except ConversionError as error:
             raise self._locate(error, slot) from error.__cause__
-        return args, keywords
+        # The function itself would get a `Field()` in place of its default.
+        return self.with_defaults(args, keywords) if self._fields else (args, keywords)
 
     def erpc_request(self, terms: Sequence[Any]) -> dict[Atom, Any]:
         """Return the term for a call through ``erpc``, whose last argument may hold keywords."""
@@ -221,6 +251,11 @@ class Signature:
     ) -> tuple[list[Any], dict[str, Any]]:
         """Add the declared defaults, and pass by position whatever can be passed so."""
         bound = self._signature.bind(*args, **kwargs)
+        for name, field in self._fields.items():
+            if name not in bound.arguments:
+                bound.arguments[name] = field.get_default(
+                    call_default_factory=True, validated_data=dict(bound.arguments)
+                )
         bound.apply_defaults()
         return list(bound.args), bound.kwargs
 
@@ -282,6 +317,18 @@ class Signature:
 
     def _locate(self, error: ConversionError, slot: _Slot) -> ConversionError:
         return error.within(f"{self.name}(): {slot.position}").with_traceback(None)
+
+
+def _is_pydantic_field(default: Any) -> bool:
+    is_field = isinstance(default, imported_class("pydantic.fields", "FieldInfo"))
+    return is_field and hasattr(default, "metadata")  # Pydantic 1 has a different class there.
+
+
+def _typed_arguments(term: Any) -> dict[Any, bytes] | None:
+    """Return the texts from ``barnacle call``, by position or keyword, unless they are invalid."""
+    if type(term) is not dict or any(type(text) is not bytes for text in term.values()):
+        return None
+    return term if sum(map(len, term.values())) <= MAX_COMMAND_LINE_BYTES else None
 
 
 def _outline(request: Any) -> str:

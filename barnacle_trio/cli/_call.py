@@ -4,37 +4,50 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Annotated, Any
 
 import trio
 from cyclopts import Parameter
 
-from barnacle_trio import ConfigurationError, Node, NodeName, RemoteError, RemoteFunction, remote
+from barnacle_trio import (
+    Atom,
+    ConfigurationError,
+    Node,
+    NodeName,
+    RemoteError,
+    RemoteFunction,
+    remote,
+)
 from barnacle_trio._conversion.untyped import RawTerm
 from barnacle_trio._errors import printable
 from barnacle_trio._formatting import shorten
 from barnacle_trio._node.node import runtime_of
-from barnacle_trio._remote.function import definition_of
+from barnacle_trio._node.open import MAX_MESSAGE
+from barnacle_trio._remote.function import Definition, definition_of
+from barnacle_trio._remote.protocol import TYPED
+from barnacle_trio._remote.signature import Signature
 from barnacle_trio._util.validation import check_seconds
 from . import _console as console
 from ._cluster import open_cluster
 from ._console import CommandError
-from ._json import format_term, parse_value
-from ._options import ConnectOptions, Verbose, parse_node_name
+from ._json import format_term, hint_for, parse_value
+from ._options import ConnectOptions, MaxMessage, Verbose, parse_node_name
 
 LOOKUP_TIMEOUT = 3.0  # seconds from the first connection until a node must serve the function
 LOOKUP_INTERVAL = 0.02  # seconds
 
-CALL_HELP = """An argument that is not valid JSON is a string. The result is printed as JSON, and
-the items of a stream one per line. Ctrl-C cancels the call.
+CALL_HELP = """An argument that is not valid JSON is a string. Write a tuple or a set as an array,
+an enum member by its name, and a date as 2030-01-02. The result is printed as JSON, and the items
+of a stream one per line. Ctrl-C cancels the call.
 
 Examples:
 
 ```
 barnacle call greet Ann
 barnacle call discount '{"item": "fig", "price": 200}' percent=5
-barnacle call greet '"42"' --node shop@10.0.3.7 --timeout 5
+barnacle call greet Ann --node shop@10.0.3.7 --timeout 5
 ```
 
 Exit codes: 0 the function returned, 1 it raised an exception or could not be called."""
@@ -46,6 +59,7 @@ async def call(
     *arguments: str,
     node: Annotated[str | None, Parameter(show_default=False)] = None,
     timeout: Annotated[float, Parameter(show_default=False)] = math.inf,  # noqa: ASYNC109 - an option
+    max_message: MaxMessage = MAX_MESSAGE,
     connection: ConnectOptions = ConnectOptions(),
     verbose: Verbose = 0,
 ) -> None:
@@ -61,13 +75,17 @@ async def call(
     console.configure_logging(verbose, long_running=False)
     check_seconds("--timeout", timeout)
     peer = None if node is None else parse_node_name(node)
-    args, kwargs = parse_arguments(arguments)
-    plain = remote(_any_call, name=function).options(node=peer)
-    stream = remote(_any_stream, name=function).options(node=peer)
+    args, kwargs = split_arguments(arguments)
+    for hint in filter(None, map(hint_for, [*args, *kwargs.values()])):
+        print(f"hint: {hint}", file=sys.stderr)
+    plain = declare(_any_call, function).options(node=peer)
+    stream = declare(_any_stream, function).options(node=peer)
 
     deadline = trio.current_time() + timeout
     connect_timeout = timeout if timeout < math.inf else None
-    async with open_cluster(peer, connection, connect_timeout=connect_timeout) as local:
+    async with open_cluster(
+        peer, connection, connect_timeout=connect_timeout, max_message=max_message
+    ) as local:
         lookup_deadline = deadline if connect_timeout else trio.current_time() + LOOKUP_TIMEOUT
         served = await _find_served(local, [plain, stream], peer, lookup_deadline)
         try:
@@ -96,6 +114,27 @@ def _any_stream(*args: Any, **kwargs: Any) -> Iterator[RawTerm]:
     raise NotImplementedError
 
 
+class _TypedSignature(Signature):
+    """Takes the arguments as they were typed, and sends those texts beside their JSON values."""
+
+    def dump_request(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Atom, Any]:
+        keywords = {name: parse_value(text) for name, text in kwargs.items()}
+        request = super().dump_request(list(map(parse_value, args)), keywords)
+        return request | {TYPED: dict(enumerate(args)) | dict(kwargs)}
+
+
+class _TypedDefinition(Definition):
+    @cached_property
+    def signature(self) -> Signature:
+        return _TypedSignature(self.function, self.label, self.style)
+
+
+def declare(function: Callable[..., Any], name: str) -> RemoteFunction[..., Any]:
+    """Return a remote function whose arguments are texts from the command line."""
+    checked = definition_of(remote(function, name=name), "call")
+    return RemoteFunction(_TypedDefinition(**vars(checked)))
+
+
 async def _find_served(
     node: Node, candidates: list[RemoteFunction[..., Any]], peer: NodeName | None, deadline: float
 ) -> RemoteFunction[..., Any]:
@@ -112,16 +151,16 @@ async def _find_served(
     raise CommandError(f"cannot call {definition.name}(): {problem}")
 
 
-def parse_arguments(words: Iterable[str]) -> tuple[list[Any], dict[str, Any]]:
-    """Parse ``ARG`` and ``NAME=ARG`` into positional arguments and keyword arguments."""
-    args: list[Any] = []
-    kwargs: dict[str, Any] = {}
+def split_arguments(words: Iterable[str]) -> tuple[list[str], dict[str, str]]:
+    """Split ``ARG`` and ``NAME=ARG`` into positional arguments and keyword arguments."""
+    args: list[str] = []
+    kwargs: dict[str, str] = {}
     for word in words:
         name, equals, text = word.partition("=")
         if not (equals and name.isidentifier()):
-            args.append(parse_value(word))
+            args.append(word)
         elif name in kwargs:
             raise ConfigurationError(f"the argument {shorten(name)} is given twice")
         else:
-            kwargs[name] = parse_value(text)
+            kwargs[name] = text
     return args, kwargs

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import math
+import re
+import shlex
+import warnings
 from base64 import b64encode
 from contextlib import suppress
 from datetime import date, time
-from typing import Any, NoReturn
+from typing import Any
 
 from barnacle_trio import Atom, ConfigurationError, ConversionError, from_term
 from barnacle_trio._conversion.base import is_map
-from barnacle_trio._formatting import shorten
+from barnacle_trio._conversion.command_line import parse_json
+from barnacle_trio._errors import printable
+from barnacle_trio._formatting import cut_middle, shorten
 
 _BYTES = Atom("$bytes")
 _STRUCT = Atom("__struct__")
@@ -21,15 +27,36 @@ _ARRAY_KEYS = tuple(map(Atom, ("type", "shape", "data")))
 def parse_value(text: str) -> Any:
     """Return the value of a JSON text, or the text itself if it is not JSON."""
     try:
-        return json.loads(text, parse_constant=_refuse_constant)
+        value = parse_json(text)
     except ValueError:
         return text
     except RecursionError:
         raise ConfigurationError(f"the argument {shorten(text)} is nested too deeply") from None
+    return text if value in (math.inf, -math.inf) else value  # 12e45678 is rather a commit's hash.
 
 
-def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not JSON")  # Python accepts NaN and Infinity by default.
+def hint_for(text: str) -> str | None:
+    """Return a hint if an argument is a string, but looks like Python or like faulty JSON."""
+    has_brackets = text[:1] + text[-1:] in ("[]", "{}", "()")
+    if parse_value(text) != text or not (has_brackets or text in ("True", "False", "None")):
+        return None
+
+    def quote(argument: str) -> str:
+        return cut_middle(printable(shlex.quote(argument)))
+
+    hint = f"{quote(text)} is not JSON, so it is sent as a string."
+    if (meant := _repair(text)) is not None:
+        hint += f" In JSON, write {quote(meant)}."
+    return f"{hint} For a string, write {quote(json.dumps(text, ensure_ascii=False))}"
+
+
+def _repair(text: str) -> str | None:
+    """Return the JSON for a Python literal, or for JSON with trailing commas."""
+    with suppress(Exception), warnings.catch_warnings(action="ignore"):  # For a `SyntaxWarning`.
+        return json.dumps(ast.literal_eval(text), ensure_ascii=False, default=list)
+    with suppress(ValueError):
+        return json.dumps(parse_json(re.sub(r",\s*(?=[]}])", "", text)), ensure_ascii=False)
+    return None
 
 
 def format_term(term: Any) -> str:

@@ -3,17 +3,26 @@
 import json
 import math
 import signal
-from datetime import UTC, datetime, timedelta
-from typing import Any
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import pytest
+from annotated_types import Le
 
-from barnacle_trio import Atom, ConfigurationError, to_term
-from barnacle_trio.cli._call import parse_arguments
-from barnacle_trio.cli._json import format_term
+from barnacle_trio import Atom, ConfigurationError, ConversionError, remote, to_term
+from barnacle_trio._remote import signature
+from barnacle_trio._remote.protocol import TYPED
+from barnacle_trio.cli._call import _any_call, _any_stream, declare, split_arguments
+from barnacle_trio.cli._json import format_term, hint_for
 from barnacle_trio.etf import decode, encode
 from tests.cli import served
+from tests.conversion.values import Point, State
+from tests.remote.shop import open_cluster, read
 from tests.support.beam import unique
 from tests.support.cli_lab import (
     assert_fails,
@@ -33,12 +42,147 @@ async def worker():
         yield worker
 
 
+def send(*words):
+    """Return the request that a worker gets from the command."""
+    sender = declare(_any_call, "f")._definition.signature
+    return decode(encode(sender.dump_request(*split_arguments(words))))
+
+
+def receive(request, annotation=Any, style="elixir"):
+    def function(*args: annotation, **kwargs: annotation): ...
+
+    return signature.Signature(function, "f", style).load_request(request)
+
+
 def test_arguments_are_json_or_strings():
     words = ["1", "true", '"1"', "fig", "NaN", "", "1+1=2", '"a=b"', '{"a": "="}', "n=[1]", "s=a=b"]
-    assert parse_arguments(words) == (
-        [1, True, "1", "fig", "NaN", "", "1+1=2", "a=b", {"a": "="}],
+    request = send(*words, "12e45678", "False")
+    expected = (
+        [1, True, "1", "fig", "NaN", "", "1+1=2", "a=b", {"a": "="}, "12e45678", "False"],
         {"n": [1], "s": "a=b"},
     )
+    assert receive(request) == expected
+    del request[TYPED]  # Released workers ignore it.
+    assert receive(request) == expected
+
+
+@dataclass
+class Invoice:
+    price: Decimal
+    due: date = None
+    kind: Literal["invoice"] = "invoice"
+
+
+@dataclass
+class Refund:
+    price: float
+    state: State
+    kind: Literal["refund"]
+
+
+@pytest.mark.parametrize(
+    ("text", "annotation", "expected"),
+    [
+        ("paid_in_full", State, State.PAID_IN_FULL),
+        ("OPEN", State | None, State.OPEN),
+        ("2", State, State.PAID_IN_FULL),
+        ("open", Literal[State.OPEN], State.OPEN),
+        ("[1, 2.5]", int | tuple[int, float], (1, 2.5)),
+        ('["a", "a"]', set[str], {"a"}),
+        ('[[1, "open"]]', frozenset[tuple[int, State]], frozenset({(1, State.OPEN)})),
+        ('{"1": ["2030-01-02"]}', dict[int, list[date]], {1: [date(2030, 1, 2)]}),
+        ('{"2030-01-02": {"a": 1.5}}', dict[date, Any], {date(2030, 1, 2): {"a": 1.5}}),
+        ("2030-01-02", datetime | date, date(2030, 1, 2)),
+        ("2030-01-02T03:04Z", datetime, datetime(2030, 1, 2, 3, 4, tzinfo=UTC)),
+        ('"03:04"', time, time(3, 4)),
+        ("1.10", Decimal, Decimal("1.10")),
+        ("0.12345678901234567890", Decimal, Decimal("0.12345678901234567890")),
+        ("1.10", str, "1.10"),
+        ("12345", str | None, "12345"),
+        ("null", str, "null"),
+        ('{"a":  1}', str, '{"a":  1}'),
+        ("2030", Path, Path("2030")),
+        ('{"price": 1.10, "due": null}', Invoice, Invoice(Decimal("1.10"))),
+        (
+            '{"kind": "refund", "price": 1.10, "state": 1}',
+            Invoice | Refund,
+            Refund(1.1, State.OPEN, "refund"),
+        ),
+        # These need no text.
+        ('"42"', str, "42"),
+        ("null", str | None, None),
+        ("42", int | str, 42),
+        ("1e999", float, math.inf),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("style", ["elixir", "gleam"])
+def test_annotation_decides_how_an_argument_is_read(text, annotation, expected, style):
+    received = receive(send(text, f"name={text}"), annotation, style)
+    assert repr(received) == repr(([expected], {"name": expected}))
+
+
+async def test_stream_gets_the_text_too():
+    @remote
+    def repeat(price: Decimal) -> Iterator[str]:
+        yield str(price)
+
+    async with open_cluster(repeat) as (caller, _):
+        assert await read(caller, declare(_any_stream, "repeat"), "1.10") == [b"1.10"]
+
+
+@pytest.mark.parametrize(
+    ("text", "annotation", "message"),
+    [
+        ("paid", State, "expected State, got a string: write one of open, paid_in_full"),
+        ("true", State, "write one of"),
+        ("a", set[str], "expected set[str], got a string: write a JSON array"),
+        ("[1]", tuple[int, int], "got a list of length 1"),
+        ("[1]", Point, "write a JSON object"),
+        ("[12345]", list[str], "[0]: expected str, got an integer"),
+        ('{"a": 1}', dict[int, int], '["a"]: expected int, got a string'),
+        ('{"price": 1, "due": "soon"}', Invoice, "due: expected date, got a string: write it like"),
+        ('{"kind": "other"}', Invoice | Refund, 'kind: expected one of "invoice", "refund"'),
+        ("1e99999", Decimal, "write it like 1.50"),
+        ("False", bool, "expected bool, got a string"),
+        ("101", Annotated[int, Le(100)] | str, "less than or equal to 100"),
+        ("90", timedelta, "cannot pass timedelta"),
+        ("[1]", np.ndarray, "cannot pass ndarray"),
+    ],
+    ids=str,
+)
+def test_refusal_says_what_to_type(text, annotation, message):
+    with pytest.raises(ConversionError) as caught:
+        receive(send(text), annotation)
+    assert message in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [[], {0: 1}, {0: b"1" * (signature.MAX_COMMAND_LINE_BYTES + 1)}, {0: b"[" * 100_000}],
+    ids=["list", "number", "long", "deep"],
+)
+def test_invalid_texts_of_a_peer_fail_only_the_conversion(typed):
+    with pytest.raises(ConversionError):
+        receive(send("1") | {TYPED: typed}, str)
+
+
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("False", "false"),
+        ("None", "null"),
+        ("{'a': 1}", """'{"a": 1}'"""),
+        ('{"a": true,}', """'{"a": true}'"""),
+        ("(1, 2)", "'[1, 2]'"),
+    ],
+)
+def test_hint_shows_the_json(text, meant):
+    assert f"In JSON, write {meant}. For a string, write '\"" in hint_for(text)
+
+
+def test_no_hint_for_json_or_ordinary_strings():
+    assert not any(map(hint_for, ["", "fig", "[1]", '"None"', "[draft] title", "1,2"]))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +190,7 @@ def test_arguments_are_json_or_strings():
 )
 def test_bad_arguments(words, message):
     with pytest.raises(ConfigurationError, match=message):
-        parse_arguments(words)
+        send(*words)
 
 
 @pytest.mark.parametrize(
@@ -67,6 +211,17 @@ def test_results_are_one_line_of_json(value, annotation, expected):
 async def test_calls_any_local_worker(worker):
     printed = await output("call", "echo", "fig", "-5", "n=[1, null]")
     assert json.loads(printed) == {"args": ["fig", -5], "kwargs": {"n": [1, None]}}
+
+
+async def test_hint_goes_to_standard_error(worker):
+    result = await barnacle("call", "echo", "flag=False")
+    assert json.loads(result.out)["kwargs"] == {"flag": "False"}
+    assert "hint: False is not JSON" in result.err
+
+
+async def test_max_message(worker):
+    result = await barnacle("call", "echo", "x" * 100_000, "--max-message", 1000)
+    assert_fails(result, 1, "max_message")
 
 
 async def test_typed_functions(worker):
@@ -91,6 +246,7 @@ async def test_errors_of_the_function(worker):
     assert "raise KeyError" in verbose.err
     assert "\x1b" not in result.err + verbose.err
     assert_fails(await barnacle("call", "move", '{"x": "a"}'), 1, "point.x: expected int")
+    assert_fails(await barnacle("call", "move", "[1]"), 1, "write a JSON object")
     assert_fails(await barnacle("call", "move"), 1, "missing the argument 'point'")
 
 

@@ -130,3 +130,18 @@ def test_other_annotation(value, annotation, advice, other_value, other_annotati
     with pytest.raises(ValueError, match=advice.replace("[", r"\[")):
         round_trip(value, annotation)
     assert_arrives(other_value, other_annotation)
+
+
+@pytest.mark.parametrize("in_union", [False, True])
+@pytest.mark.parametrize(
+    "define",
+    [lambda: make_dataclass("Order", [("number", int)]), lambda: enum.Enum("Order", ["FIRST"])],
+    ids=["record", "enum"],
+)
+def test_class_that_was_imported_twice(define, in_union):
+    expected, other = define(), define()
+    expected.__module__, other.__module__ = "src.shop", "shop"
+    annotation = expected | int if in_union else expected
+    message = dump_error(other(1), annotation)
+    assert "expected src.shop.Order, got an instance of shop.Order" in message
+    assert_arrives(expected(1), annotation)

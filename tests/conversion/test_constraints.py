@@ -1,20 +1,41 @@
 """Constraints in annotations only check: a value that passes arrives as it was sent."""
 
+import random
 import sys
-from dataclasses import dataclass, make_dataclass
-from datetime import date, datetime, time
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Literal, NewType
+from typing import Annotated, Any, Literal, NamedTuple, NewType
 from uuid import UUID
 
+import attrs
 import numpy as np
 import pydantic
 import pytest
-from annotated_types import Gt, Len, Predicate
-from pydantic import AfterValidator, BeforeValidator, Field, NegativeInt, PositiveInt
+from annotated_types import (
+    BaseMetadata,
+    Gt,
+    Interval,
+    Le,
+    Len,
+    MinLen,
+    MultipleOf,
+    Not,
+    Predicate,
+    Timezone,
+)
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    NegativeInt,
+    PositiveInt,
+    SkipValidation,
+    StringConstraints,
+)
 
-from barnacle_trio import to_term
+from barnacle_trio import from_term, to_term
 from barnacle_trio._conversion import constraints
 from barnacle_trio._conversion.constraints import _warn_once
 from tests.conversion.values import (
@@ -52,6 +73,9 @@ def even(number):
         (pydantic.NaiveDatetime, datetime, NAIVE, NAIVE.astimezone()),
         (Annotated[list[Point], Len(1, 2)], list[Point], [Point(1, 2)], []),
         (Annotated[str, Predicate(str.islower)], str, "a", "A"),
+        (Annotated[str, Not(str.isdigit)], str, "a", "1"),
+        (Annotated[datetime, pydantic.NaiveDatetime()], datetime, NAIVE, NAIVE.astimezone()),
+        (date | pydantic.NaiveDatetime, date | datetime, NAIVE, NAIVE.astimezone()),
         (Annotated[int, AfterValidator(even)], int, 4, 3),
         (Annotated[Any, Gt(0)], Any, 1, 0),
         (NewType("Cents", PositiveInt), int, 1, 0),
@@ -72,6 +96,156 @@ def test_both_sides_check(annotation, plain, good, bad, style, caplog):
     assert "invalid " in dump_error(bad, annotation, style)
     assert "invalid " in load_error(to_term(bad, plain, style=style), annotation, style)
     assert not caplog.messages
+
+
+def known(value):
+    """Like a lookup in a database, this raises an exception that is not a `ValueError`."""
+    return {2: 2, 4: 4, "ab": "ab", "abc": "abc"}[value]
+
+
+def required(value):
+    if value is None:
+        raise ValueError("is required")
+    return value
+
+
+NUMBERS = [Gt(0), Le(4), Interval(ge=-1, lt=6), MultipleOf(2), Field(gt=2), Field(description="")]
+STRINGS = [
+    MinLen(2),
+    Len(1, 2),
+    Field(pattern="^[a-z]+$"),
+    Not(str.isdigit),
+    Predicate(str.islower),
+]
+STRINGS += [StringConstraints(strip_whitespace=True), StringConstraints(to_lower=True)]
+TIMES = [pydantic.AwareDatetime(), pydantic.NaiveDatetime(), pydantic.FutureDatetime()]
+# Each type has its values, its constraints, and the validators that may follow those.
+SAMPLES = {
+    int: (range(-2, 8), NUMBERS, [AfterValidator(even), AfterValidator(known), Not(bool)]),
+    float: (
+        [-1.5, 0.0, 2.0, 4.5, float("inf")],
+        [*NUMBERS, pydantic.AllowInfNan(False)],
+        [Predicate(float.is_integer)],
+    ),
+    Decimal: (
+        list(map(Decimal, ["-1", "2.00", "2.55", "400"])),
+        [*NUMBERS, Field(max_digits=2), Field(decimal_places=1)],
+        [Predicate(bool)],
+    ),
+    str: (
+        ["", " a", "ab", "AB", " ab ", "abc", "12"],
+        STRINGS,
+        [AfterValidator(str.strip), AfterValidator(known), MinLen(2)],
+    ),
+    date: (
+        [date(2000, 1, 1), date(2999, 1, 1)],
+        [pydantic.PastDate(), Gt(date(2500, 1, 1))],
+        [Predicate(date.weekday)],
+    ),
+    datetime: (
+        [NAIVE, NAIVE.replace(year=2999), NAIVE.replace(tzinfo=UTC)],
+        TIMES,
+        [Predicate(datetime.weekday)],
+    ),
+}
+
+
+def random_case(rng):
+    """Return an annotation with constraints, the same without them, and values of that type."""
+    plain = rng.choice(list(SAMPLES))
+    values, constraints, validators = SAMPLES[plain]
+    metadata = rng.sample(constraints, rng.randint(1, 2))
+    metadata += rng.choices(validators, k=rng.randint(0, 2))
+    annotation = Annotated[plain, *metadata]
+    match rng.randrange(7):
+        case 0:
+            lists = [rng.choices(values, k=count) for count in range(4)]
+            return Annotated[list[annotation], Len(1, 2)], list[plain], lists
+        case 1 if plain not in (date, datetime):  # Pydantic refuses their markers on a union.
+            return Annotated[plain | None, *metadata[:1]], plain | None, [*values, None]
+        case 2 if Not not in map(type, metadata):  # It is not hashable, as a union requires.
+            return (
+                Annotated[annotation | None, AfterValidator(required)],
+                plain | None,
+                [*values, None],
+            )
+        case 3:
+            return (
+                SkipValidation[dict[str, annotation]],
+                dict[str, plain],
+                [{"a": v} for v in values],
+            )
+    return annotation, plain, values
+
+
+def is_accepted(function, *args):
+    try:
+        function(*args)
+    except (ValueError, KeyError):
+        return False
+    return True
+
+
+def test_verdict_is_that_of_validate_call(caplog):
+    rng = random.Random(1)
+    verdicts = []
+    for _ in range(300):
+        annotation, plain, values = random_case(rng)
+
+        def function(value: annotation): ...
+
+        validate = pydantic.validate_call(function)
+        for value in values:
+            verdicts.append(is_accepted(from_term, to_term(value, plain), annotation))
+            assert verdicts[-1] == is_accepted(validate, value), (annotation, value)
+    assert 0.25 < sum(verdicts) / len(verdicts) < 0.75
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("constraint", [AfterValidator(known), Predicate(known), Not(known)])
+def test_other_exception_warns_at_the_sender_and_refuses_at_the_receiver(constraint, caplog):
+    annotation = list[Annotated[str, constraint]]
+    term = to_term(["secret", "secret"], annotation)
+    (message,) = caplog.messages
+    assert "(known) on str is skipped, because it raised KeyError" in message
+    assert load_error(term, annotation) == "[0]: invalid str: KeyError: '<value>'"
+
+
+def test_skip_validation_covers_what_it_wraps():
+    payment = make_dataclass("Payment", [("cents", PositiveInt)])
+    assert_arrives(-1, SkipValidation[PositiveInt])
+    assert_arrives([payment(0)], SkipValidation[list[payment]] | None)
+    assert_arrives(-1, Annotated[PositiveInt, SkipValidation, Le(5)])
+    assert "less than" in dump_error(6, Annotated[PositiveInt, SkipValidation, Le(5)])
+    assert "greater than" in dump_error([payment(0)], list[payment])
+    assert "expected int" in dump_error("a", SkipValidation[PositiveInt])
+
+
+Size = tuple[PositiveInt, PositiveInt]
+
+
+@dataclass
+class Image:
+    quality: pydantic.PositiveFloat = 0
+    size: Size = field(default_factory=lambda: (0, 0))
+
+
+@attrs.define
+class AttrsImage:
+    quality: pydantic.PositiveFloat = 0
+    size: Size = attrs.Factory(lambda: (0, 0))
+
+
+class TupleImage(NamedTuple):
+    quality: pydantic.PositiveFloat = 0
+    size: Size = (0, 0)
+
+
+@pytest.mark.parametrize("cls", [Image, AttrsImage, TupleImage])
+def test_default_of_a_field_may_break_its_constraint(cls):
+    assert round_trip(cls(), cls) == cls()
+    assert dump_error(cls(quality=-1), cls).startswith("quality: invalid")
+    assert load_error(atom_map(size=(0, 1)), cls).startswith("size[0]: invalid")
 
 
 def test_validator_cannot_change_the_value_in_place():
@@ -117,6 +291,15 @@ def test_model_checks_its_own_fields(caplog):
     assert not caplog.messages
 
 
+class OwnSchema:
+    def __get_pydantic_core_schema__(self, source, handler):
+        return handler(source)
+
+
+class OwnMetadata(BaseMetadata):
+    pass
+
+
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
@@ -124,8 +307,23 @@ def test_model_checks_its_own_fields(caplog):
         (Annotated[str, Field(pattern="(")], "a"),
         (Annotated[list[str], BeforeValidator(str.split)], ["a"]),
         (pydantic.FilePath, Path("on the worker")),
+        (Annotated[datetime, Timezone(...)], NAIVE),
+        (Annotated[int, OwnSchema()], 1),
+        (Annotated[int, OwnMetadata()], 1),
+        (Annotated[int, AfterValidator(lambda _value, info: info.data["other"])], 1),
+        (Annotated[str | None, AfterValidator(str.strip)], None),
     ],
-    ids=["wrong type", "invalid pattern", "parser", "file"],
+    ids=[
+        "wrong type",
+        "invalid pattern",
+        "parser",
+        "file",
+        "zone",
+        "schema",
+        "own",
+        "info",
+        "None",
+    ],
 )
 def test_constraint_that_cannot_be_checked_is_skipped_with_one_warning(annotation, value, caplog):
     _warn_once.cache_clear()  # Another test may have skipped the same constraint.

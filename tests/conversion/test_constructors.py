@@ -48,6 +48,11 @@ class Incremented:
     amount: int = attrs.field(converter=lambda amount: amount + 1)
 
 
+@attrs.define
+class Route:
+    stops: list[int] = attrs.field(validator=lambda _self, _field, stops: stops.reverse())
+
+
 class Amount(NamedTuple):
     amount: int
 
@@ -120,6 +125,7 @@ class Setting(pydantic.BaseModel):
         (Price(1), "[0].amount"),
         (Doubled(1), "[0].amount"),
         (Incremented(1), "[0].amount"),
+        (Route([1, 2]), "[0].stops[0]"),
         (Negated(1), "[0].amount"),
         (Login(passwords={"ann": ["secret"]}), '[0].passwords["ann"][0]'),
         (Upload(data=b"WVdKalpBPT0="), "[0].data"),

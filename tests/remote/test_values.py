@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
+from unittest.mock import Mock
 
 import pytest
 import trio
-from pydantic import PositiveInt
+from pydantic import AfterValidator, Field, PositiveInt
 
 from barnacle_trio import (
     ConfigurationError,
@@ -56,6 +57,63 @@ async def test_caller_and_worker_check_constraints():
             await caller.run(pay, -5)
         with pytest.raises(RemoteError, match="greater than 0"):
             await caller.rpc(worker.name, "python", "pay", -5)
+
+
+async def test_only_the_worker_refuses_for_another_exception_of_a_validator():
+    def version(database):
+        user = Annotated[str, AfterValidator(lambda name: database[name])]
+
+        @remote
+        async def friend_of(name: user) -> user:
+            return {"ann": "bob", "bob": "eve"}[name]
+
+        return friend_of
+
+    friend_of = version({})  # The caller has no database.
+    async with open_cluster(version({"ann": 1, "bob": 2})) as (caller, _):
+        assert await caller.run(friend_of, "ann") == "bob"
+        with pytest.raises(RemoteError, match="name: invalid str: KeyError"):
+            await caller.run(friend_of, "eve")
+        with pytest.raises(RemoteError, match="result: invalid str: KeyError"):
+            await caller.run(friend_of, "bob")
+
+
+@pytest.mark.parametrize("is_implemented", [False, True])
+async def test_pydantic_field_as_the_default_of_a_parameter(is_implemented):
+    @remote
+    async def page(
+        size: int = Field(10, le=100),
+        start: int = Field(ge=0),
+        *,
+        tags: list[str] = Field(default_factory=list),  # noqa: B008
+        note: str = Field(None),
+    ) -> Any:
+        return size, start, tags, note
+
+    async def implementation(size, start, *, tags, note):
+        return size, start, tags, note
+
+    served = page.implement(implementation) if is_implemented else page
+    async with open_cluster(served) as (caller, worker):
+        assert await caller.run(page, start=0) == (10, 0, [], None)
+        assert await caller.run(page, 5, 1, tags=["a"], note=None) == (5, 1, ["a"], None)
+        with pytest.raises(TypeError, match="missing the argument 'start'"):
+            await caller.run(page, 5)
+        with pytest.raises(ConversionError, match="size: invalid int"):
+            await caller.run(page, 1000, 0)
+        with pytest.raises(RemoteError, match="less than or equal to 100"):
+            await caller.rpc(worker.name, "python", "page", 1000, 0)
+
+
+async def test_fake_of_a_function_in_a_worker_process():
+    @remote(in_process=True)
+    def keywords(text: str) -> list[str]:
+        raise NotImplementedError
+
+    fake = Mock(return_value=["fake"])
+    async with open_cluster(keywords.implement(fake, in_process=False)) as (caller, _):
+        assert await caller.run(keywords, "text") == ["fake"]
+    fake.assert_called_once_with("text")
 
 
 async def test_value_is_neither_logged_nor_sent_back(caplog):

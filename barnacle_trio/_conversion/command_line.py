@@ -1,0 +1,203 @@
+"""Reads an argument of ``barnacle call`` as the annotation of its parameter says.
+
+JSON has no enums, tuples, sets, dates or decimals, and the command does not know the annotations.
+So it also sends each argument as it was typed, and the worker makes the expected term of that.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from typing import Any, NoReturn
+
+from barnacle_trio._formatting import cut_middle
+from barnacle_trio.etf import Atom, EncodeError, Map
+from . import structs
+from .base import STRUCT, Conversion, decoded_atom, shape_of
+from .columns import convert_items
+from .containers import MAP_SET
+from .errors import ConversionError, mismatch
+from .scalars import dump_float
+
+# The parser of each class that JSON lacks, and an example of its text.
+_FORMATS: dict[type, tuple[Callable[[str], Any], str]] = {
+    Decimal: (Decimal, "1.50"),
+    date: (date.fromisoformat, "2030-01-02"),
+    time: (time.fromisoformat, "15:04:05"),
+    datetime: (datetime.fromisoformat, "2030-01-02T15:04:05Z"),
+}
+
+
+def parse_json(text: str, parse_float: Callable[[str], Any] = float) -> Any:
+    """Like `json.loads`, but NaN and Infinity raise `ValueError`, as the standard demands."""
+
+    def refuse(name: str) -> NoReturn:
+        raise ValueError(f"{name} is not JSON")
+
+    return json.loads(text, parse_float=parse_float, parse_constant=refuse)
+
+
+def term_for_text(text: str, conversion: Conversion) -> Any:
+    """Return the term that ``conversion`` expects for some JSON, or for a string without quotes."""
+    try:
+        value = parse_json(text, Decimal)  # As a float, 1.10 would lose its zero.
+    except (ValueError, ArithmeticError):
+        value = text
+    return _term_for(value, conversion, value if type(value) is str else text)
+
+
+def _term_for(value: Any, conversion: Conversion, text: str | None) -> Any:
+    """Return the term for a JSON value. ``text`` is set if the value may also be a string."""
+    members = list(_members(conversion))
+    for member in members:
+        is_map = (dict,) in member.shapes
+        if type(value) is list and member.elements and not is_map:
+            return _array_term(value, member)
+        if type(value) is dict and member.elements and is_map:
+            return _dict_term(value, *member.elements)
+        if type(value) is dict and member.fields and (len(members) == 1 or _has_tag(value, member)):
+            return _record_term(value, member)
+
+    term = _untyped_term(value)
+    if _accepts(conversion, term):
+        return term
+
+    classes = [cls for member in members for cls in member.classes]
+    for enum in (cls for cls in classes if issubclass(cls, Enum)):
+        if (name := _member_name(enum, term, text)) is not None:
+            return decoded_atom(name.lower())
+    for cls, (parse, _example) in _FORMATS.items():
+        if cls in classes and (text is not None or type(value) in (int, Decimal)):
+            with suppress(ValueError, ArithmeticError):
+                return structs.CONVERSIONS[cls].dump(parse(str(value) if text is None else text))
+    if text is not None and any(shape[0] is bytes for shape in conversion.all_shapes()):
+        return text
+
+    advice = dict.fromkeys(filter(None, map(_advice, members)))
+    raise mismatch(conversion.name, term, ", or ".join(advice))
+
+
+def _inner_term(value: Any, conversion: Conversion) -> Any:
+    """Within JSON, a string needs quotes. A null is left to the conversion of the container."""
+    if value is None:
+        return None
+    return _term_for(value, conversion, value if type(value) is str else None)
+
+
+def _members(conversion: Conversion) -> Iterator[Conversion]:
+    """Yield the conversions whose terms a union or a wrapper passes on, or else the conversion."""
+    if not conversion.delegates:
+        yield conversion
+    for delegate in conversion.delegates:
+        yield from _members(delegate)
+
+
+def _accepts(conversion: Conversion, term: Any) -> bool:
+    """Return whether a term has the right type. It may still break a constraint."""
+    shape, expected = shape_of(term), conversion.all_shapes()
+    if shape in expected or shape[:1] in expected:
+        return True
+    try:
+        conversion.load(term)
+    except ConversionError:
+        return False
+    return True
+
+
+def _untyped_term(value: Any) -> Any:
+    if type(value) is list:
+        return list(map(_untyped_term, value))
+    if type(value) is dict:
+        return {key: _untyped_term(item) for key, item in value.items()}
+    return dump_float(float(value)) if type(value) is Decimal else value
+
+
+def _member_name(enum: type[Enum], term: Any, text: str | None) -> str | None:
+    """Find a member by its name, as results show it, or else by its value."""
+    if text is not None and text.lower() in map(str.lower, enum.__members__):
+        return text
+    choices = ((type(term), term), (str, text))
+    return next((m.name for m in enum if (type(m.value), m.value) in choices), None)
+
+
+def _advice(member: Conversion) -> str | None:
+    """Return what to type for a conversion, unless that is obvious."""
+    if member.fields or member.elements:
+        return "write a JSON object" if (dict,) in member.shapes else "write a JSON array"
+    if member.is_literal or any(shape[0] is bytes for shape in member.shapes):
+        return None
+
+    cls = next(iter(member.classes))
+    if issubclass(cls, Enum):
+        return "write one of " + cut_middle(", ".join(name.lower() for name in cls.__members__))
+    if cls in _FORMATS:
+        return f"write it like {_FORMATS[cls][1]}"
+    if cls in (bool, int, float, type(None)):
+        return None
+    return f"`barnacle call` cannot pass {member.name}, so call the function from a program"
+
+
+# -- containers -----------------------------------------------------------------------------------
+
+
+def _array_term(items: list[Any], container: Conversion) -> Any:
+    if (tuple,) in container.shapes:
+        if len(items) != len(container.elements):
+            raise mismatch(container.name, items)
+        pairs = zip(items, container.elements, strict=True)
+        return tuple(convert_items(lambda pair: _inner_term(*pair), pairs))
+
+    terms = convert_items(partial(_inner_term, conversion=container.elements[0]), items)
+    if (list,) in container.shapes:
+        return terms
+    distinct = {repr(term): term for term in terms}.values()  # A term need not be hashable.
+    return {STRUCT: MAP_SET, Atom("map"): _map_term((term, []) for term in distinct)}
+
+
+def _dict_term(value: dict[str, Any], keys: Conversion, items: Conversion) -> Map:
+    pairs = []
+    for key, item in value.items():
+        try:
+            key_term = key if _accepts(keys, key) else term_for_text(key, keys)
+            pairs.append((key_term, _inner_term(item, items)))
+        except ConversionError as error:
+            error.at(key)
+            raise
+    return _map_term(pairs)
+
+
+def _map_term(pairs: Iterable[tuple[Any, Any]]) -> Map:
+    try:
+        return Map(
+            pairs
+        )  # Unlike a dict, it takes any keys, and is not slow if their hashes clash.
+    except EncodeError as error:
+        raise ConversionError(str(error)) from None
+
+
+def _has_tag(value: dict[str, Any], record: Conversion) -> bool:
+    """Return whether an object has the `Literal` fields of one of the records in a union."""
+    try:
+        for name, field in record.fields.items():
+            if field.is_literal and name in value:
+                field.load(_inner_term(value[name], field))
+    except ConversionError:
+        return False
+    return True
+
+
+def _record_term(value: dict[str, Any], record: Conversion) -> dict[str, Any]:
+    term = {}
+    for name, field in record.fields.items():
+        try:
+            if name in value:
+                term[name] = _inner_term(value[name], field)
+        except ConversionError as error:
+            error.within(name)
+            raise
+    return term
