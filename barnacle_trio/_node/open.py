@@ -65,7 +65,9 @@ def open_node(
         responds. With ``FixedPort(9100)``, all nodes use that port, and there is no port mapper.
       tls: certificates for TLS connections. The node can then connect only to nodes that also use
         TLS (Erlang's ``-proto_dist inet_tls``). If this is None but the erl flags ask for TLS,
-        the certificates come from the file named by ``-ssl_dist_optfile``.
+        the certificates come from the file named by ``-ssl_dist_optfile``. Without that file,
+        ``BARNACLE_TLS_CERT``, ``BARNACLE_TLS_KEY`` and ``BARNACLE_TLS_CA`` turn TLS on if any of
+        them is set; the first and the last are then required.
       net_ticktime: seconds of silence after which a peer that does not answer probes is declared
         down. If None, it is ``-kernel net_ticktime`` from the erl flags, or 60.
       failure_timeout: seconds of silence after which a peer that answers probes is declared down,

@@ -44,6 +44,7 @@ from barnacle_trio.etf import Limits
 from .node import Node
 from .options import DYNAMIC_NAME, NAME_VARIABLE, DynamicName, NodeOptions
 from .runtime import Runtime
+from .tls_variables import CA_VARIABLE, CERT_VARIABLE, read_tls_variables
 from .watchdog import watch_loop
 
 if TYPE_CHECKING:
@@ -127,6 +128,8 @@ async def set_up_node(
             hidden=hidden,
         )
         certificates = None
+        if tls is None and not (options.tls and options.ssl_dist_optfile):
+            tls = read_tls_variables()
         if tls is not None or options.tls:
             tls_timeout = TLS_TIMEOUT_FRACTION * connect_timeout
             network = await _wrap_in_tls(network, tls, options, tls_timeout)
@@ -323,7 +326,8 @@ async def _wrap_in_tls(
         if options.ssl_dist_optfile is None:
             raise ConfigurationError(
                 f"-proto_dist {options.proto_dist} needs certificates: pass tls=TlsOptions(...) "
-                "or -ssl_dist_optfile (-ssl_dist_opt is not supported)"
+                f"or -ssl_dist_optfile (-ssl_dist_opt is not supported), or set {CERT_VARIABLE} "
+                f"and {CA_VARIABLE}"
             )
         tls = await trio.to_thread.run_sync(read_optfile, options.ssl_dist_optfile)
     if not isinstance(tls, TlsOptions):

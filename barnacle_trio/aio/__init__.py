@@ -17,9 +17,9 @@ strategy or the handler of `Node.serve_process`, run on Trio unless you wrap the
 """
 
 from barnacle_trio._util import exports as _exports
-from ._api import open_barnacle, open_node, open_pubsub, run
+from ._api import open_barnacle, open_client_node, open_node, open_pubsub, run
 from ._functions import in_asyncio
 
-__all__ = ["in_asyncio", "open_barnacle", "open_node", "open_pubsub", "run"]
+__all__ = ["in_asyncio", "open_barnacle", "open_client_node", "open_node", "open_pubsub", "run"]
 
 _exports.set_public_module(__name__, __all__)

@@ -52,5 +52,6 @@ def _for_asyncio(
 
 
 open_node = _for_asyncio(barnacle_trio.open_node)
+open_client_node = _for_asyncio(barnacle_trio.open_client_node)
 open_barnacle = _for_asyncio(barnacle_trio.open_barnacle)
 open_pubsub = _for_asyncio(barnacle_trio.open_pubsub)

@@ -54,8 +54,17 @@ async def open_cluster(
         try:
             await session.reachability.wait_for_connection()
         except ClusterUnreachable as error:
-            message = str(error).replace("as host=", "in --node or BARNACLE_NAME")
-            raise CommandError(message) from error
+            raise CommandError(_reword_for_command(str(error), peer)) from error
         if whole:
             await session.reachability.wait_for_first_round()
         yield session.node
+
+
+def _reword_for_command(message: str, peer: NodeName | None) -> str:
+    """Replace the advice about the ``host=`` of a blocking client, which commands do not have."""
+    if peer is None:
+        remedy = "pass --node, or set BARNACLE_NAME=NAME@HOST with a host"
+    else:  # The host is then the one from which this machine reaches the peer.
+        remedy = "omit --node, and set BARNACLE_NAME=NAME@HOST with a host"
+    message = message.replace("give the client a host=", remedy)
+    return message.replace("as host=", "in --node or BARNACLE_NAME")

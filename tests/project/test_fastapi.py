@@ -1,11 +1,12 @@
 """Run the FastAPI application of docs/guides/asyncio.md, with its worker."""
 
+import re
 import sys
 
 import pytest
 
 from tests.blocking.programs import require_modules
-from tests.support.cli_lab import serving
+from tests.support.cli_lab import environ, serving
 from tests.support.page_client import ask
 from tests.support.pages import blocks
 from tests.support.process import run_program, until
@@ -13,24 +14,33 @@ from tests.support.process import run_program, until
 pytestmark = pytest.mark.slow
 
 
-def program(language):
-    (block,) = (block for block in blocks(language) if block.page == "docs/guides/asyncio.md")
-    return block.text
+def programs(language):
+    return [block.text for block in blocks(language) if block.page == "docs/guides/asyncio.md"]
 
 
-async def test_fastapi_route(tmp_path, port):
+async def test_fastapi_route_with_request_ids(tmp_path, port):
     async def is_connected():
         return (await ask(port, "/price/apple")).status == 200
 
-    require_modules("fastapi", "uvicorn")
-    (tmp_path / "web.py").write_text(program("py"), encoding="utf-8")
-    (tmp_path / "prices.py").write_text(program("python"), encoding="utf-8")
-    command = (sys.executable, "-m", "uvicorn", "web:app", "--port", port)
+    def request_ids():
+        return re.findall(r"^([0-9a-f]{8}) prices: looking up 'fig'$", worker.err, re.MULTILINE)
 
-    async with run_program(*command, cwd=tmp_path) as web:
-        await web.wait(lambda: "Uvicorn running" in web.err)
-        async with serving("prices", "--loop", "asyncio", "--cookie", "my_cookie", cwd=tmp_path):
-            await until(is_connected)
-            assert (await ask(port, "/price/fig")).text == "7"
-            assert (await ask(port, "/price/pear")).status == 404
-        assert (await ask(port, "/price/fig")).status == 503
+    require_modules("fastapi", "uvicorn")
+    (application, logs, middleware), (prices,) = programs("py"), programs("python")
+    files = {"web": application + middleware, "logs": logs, "prices": "import logs\n" + prices}
+    for name, text in files.items():
+        (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
+    command = (sys.executable, "-m", "uvicorn", "web:app", "--port", port, "--workers", 2)
+    env = environ(BARNACLE_STRATEGY="local-epmd", BARNACLE_COOKIE="my_cookie")
+
+    async with run_program(*command, cwd=tmp_path, env=env) as web:
+        try:
+            await web.wait(lambda: web.err.count("startup complete") == 2)
+            async with serving("prices", "--loop", "asyncio", cwd=tmp_path, env=env) as worker:
+                await until(is_connected)
+                assert [(await ask(port, "/price/fig")).text for _ in range(2)] == ["7", "7"]
+                assert (await ask(port, "/price/pear")).status == 404
+                await worker.wait(lambda: len(set(request_ids())) == 2)
+            assert (await ask(port, "/price/fig")).status == 503
+        finally:
+            await web.end()  # Killing uvicorn would leave its workers running.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -18,12 +20,20 @@ _current: ContextVar[QuietStart | None] = ContextVar("quiet start", default=None
 
 
 class QuietStart:
-    """Holds back the warnings about discovery and dials of tasks that the current task starts."""
+    """Holds back a client's warnings about discovery and dials until they prove to matter."""
 
     def __init__(self) -> None:
         self._is_over = False
         self._held: deque[logging.LogRecord] = deque(maxlen=MAX_HELD_WARNINGS)
-        _current.set(self)
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Apply this to the tasks that are started in the block."""
+        token = _current.set(self)
+        try:
+            yield
+        finally:
+            _current.reset(token)
 
     async def run(self, barnacle: Barnacle, timeout: float) -> None:  # noqa: ASYNC109 - no cancellation
         """Wait for a connection. Then log the warnings, unless their causes have gone away."""

@@ -1,0 +1,220 @@
+"""Opens the hidden node and the barnacle of a client."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import trio
+
+import barnacle_trio
+from barnacle_trio._barnacle.api import open_barnacle
+from barnacle_trio._barnacle.options import check_strategy
+from barnacle_trio._errors import BarnaclePaused, ConfigurationError, DiscoveryError
+from barnacle_trio._formatting import safe_repr
+from barnacle_trio._names import NodeName, is_valid_host
+from barnacle_trio._node.erl_flags import erl_flags
+from barnacle_trio._node.node import runtime_of
+from barnacle_trio._node.open import MAX_MESSAGE, open_node
+from barnacle_trio._node.options import NAME_VARIABLE, NodeOptions
+from barnacle_trio._node.setup import options_from_environment
+from barnacle_trio._strategy import SERVE_MODE, AnyStrategy, ServeMode, Strategy, strategy_label
+from barnacle_trio._util.anonymous_names import ANONYMOUS_PREFIX, release_basename, reserve_basename
+from barnacle_trio._util.background import open_background
+from barnacle_trio._util.environment import read_variable
+from barnacle_trio._util.validation import check_seconds
+from barnacle_trio.distribution._connections.cookie import read_cookie_variable
+from .quiet_start import QuietStart
+
+if TYPE_CHECKING:
+    from barnacle_trio import Barnacle, Node, TlsOptions
+    from barnacle_trio.epmd import PortMapper
+
+# Seconds between discovery rounds while calls are waiting for a connection.
+REFRESH_INTERVAL = 1.0
+
+
+def open_client_node(
+    strategy: AnyStrategy | None = None,
+    *,
+    cookie: str | bytes | None = None,
+    host: str | None = None,
+    tls: TlsOptions | None = None,
+    epmd: PortMapper | None = None,
+    max_message: int = MAX_MESSAGE,
+) -> AbstractAsyncContextManager[Node]:
+    """Run a node for a program that only calls others, such as a web application.
+
+    ::
+
+        async with open_client_node(local_epmd(), cookie="my_cookie") as node:
+            order = await node.run(discount, order)
+
+    The node is hidden, and has a name that no other process has, also in other containers. It does
+    not listen, and starts no port mapper. A barnacle keeps it connected to the nodes that the
+    strategy finds. Entering the block does not wait for them; a call waits for a worker until its
+    own timeout. Leaving the block, also by cancellation, closes the connections.
+
+    The erl flags and the ``BARNACLE_*`` variables apply as for `blocking.Client`, so the program
+    can share the environment of the workers.
+
+    Args:
+      strategy: discovers the nodes. If None, it comes from ``BARNACLE_STRATEGY``.
+      cookie: as for `open_node`.
+      host: the part after the ``@`` in the node's name. If None, it is the host in
+        ``BARNACLE_NAME`` or in the erl flags, or else ``127.0.0.1``. No node dials this host. But
+        `local_epmd` looks for nodes there, a TLS certificate must be valid for it, and DNS
+        strategies prefer its address family.
+      tls: as for `open_node`.
+      epmd: as for `open_node`, for example ``FixedPort(9100)``.
+      max_message: as for `open_node`.
+
+    Raises:
+      ConfigurationError: an argument, a variable, the cookie or a certificate is invalid.
+      Exception: whatever `open_node` and `open_barnacle` raise if their background tasks fail.
+    """
+    settings = ClientSettings(
+        strategy=strategy, cookie=cookie, host=host, tls=tls, epmd=epmd, max_message=max_message
+    )
+    return _open_node_only(settings)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientSettings:
+    """The arguments of `open_client_node` and `blocking.Client`. Creating it checks them."""
+
+    strategy: AnyStrategy | None
+    cookie: str | bytes | None = field(repr=False)
+    host: str | None
+    tls: TlsOptions | None
+    epmd: PortMapper | None
+    max_message: int
+    connect_timeout: float = 10.0  # Seconds for which it is normal to have no connection.
+    name_prefix: str = ANONYMOUS_PREFIX
+
+    def __post_init__(self) -> None:
+        if self.strategy is not None:
+            check_strategy(self.strategy)
+        if self.host is not None and not is_valid_host(str(self.host)):
+            raise ConfigurationError(
+                f"host must be an IP address or a host name, got {safe_repr(self.host)}"
+            )
+        check_seconds("connect_timeout", self.connect_timeout)
+
+
+class ClientParts(NamedTuple):
+    """What `open_client_parts` yields."""
+
+    node: Node
+    barnacle: Barnacle
+    strategy_label: str
+
+
+@asynccontextmanager
+async def _open_node_only(settings: ClientSettings) -> AsyncIterator[Node]:
+    async with (
+        open_client_parts(settings) as (node, barnacle, _label),
+        open_background("the client") as nursery,
+    ):
+        nursery.start_soon(_refresh_while_calls_wait, node, barnacle)
+        yield node
+
+
+async def _refresh_while_calls_wait(node: Node, barnacle: Barnacle) -> None:
+    """Look for the first worker more often than the barnacle does, since none can dial us."""
+    submitters = runtime_of(node).caller.statistics.submitters
+    while True:
+        await barnacle.nodes.wait_value(lambda connected: not connected)
+        with trio.move_on_after(REFRESH_INTERVAL):
+            if any(submitter.waiting for submitter in submitters):
+                with suppress(DiscoveryError, BarnaclePaused, trio.ClosedResourceError):
+                    await barnacle.refresh()
+            await trio.sleep_forever()
+
+
+@asynccontextmanager
+async def open_client_parts(settings: ClientSettings) -> AsyncIterator[ClientParts]:
+    """Run a hidden node and its barnacle. Entering the block does not wait for discovery."""
+    strategy = barnacle_trio.configured() if settings.strategy is None else settings.strategy
+    label = strategy_label(strategy)
+
+    inherited, workers_name = _read_environment()
+    options = _client_options(inherited, settings)
+    if workers_name is not None:
+        strategy = _replace_basename(strategy, options.name.basename, workers_name.basename)
+
+    quiet_start = QuietStart()
+    async with AsyncExitStack() as stack:
+        # The background tasks inherit these two settings. The caller's block must not.
+        with quiet_start.applied(), _unannounced():
+            node = await stack.enter_async_context(
+                open_node(
+                    options,
+                    cookie=settings.cookie,
+                    tls=settings.tls,
+                    epmd=settings.epmd,
+                    max_message=settings.max_message,
+                )
+            )
+            barnacle = await stack.enter_async_context(open_barnacle(strategy, node, name="client"))
+
+        async with open_background("the client") as nursery:
+            nursery.start_soon(quiet_start.run, barnacle, settings.connect_timeout)
+            yield ClientParts(node, barnacle, label)
+
+
+@contextmanager
+def _unannounced() -> Iterator[None]:
+    """Keep `gossip` and `postgres` from announcing the node, which does not listen."""
+    token = SERVE_MODE.set(ServeMode.QUERY)
+    try:
+        yield
+    finally:
+        SERVE_MODE.reset(token)
+
+
+def _read_environment() -> tuple[NodeOptions, NodeName | None]:
+    """Return the options that the environment gives to nodes, and the name, if it sets one."""
+    has_name_flag = any(flag in ("name", "sname") for flag, _arguments in erl_flags(os.environ))
+    if has_name_flag or read_variable(NAME_VARIABLE) is not None:
+        options = options_from_environment()
+        release_basename(options.name.basename)  # `-name undefined` reserves a name.
+        return options, options.name
+
+    # The flags must contain a name to be valid.
+    flags = {"ERL_AFLAGS": f"-name client@127.0.0.1 {os.environ.get('ERL_AFLAGS', '')}"}
+    options = NodeOptions.from_erl_flags({**os.environ, **flags})
+    if options.ipv6:
+        options = replace(options, name=NodeName("client@::1"))
+    return options, None
+
+
+def _client_options(inherited: NodeOptions, settings: ClientSettings) -> NodeOptions:
+    """Return the options of a hidden node that has a dynamic name and only dials."""
+    host = settings.host or inherited.name.host
+    return replace(
+        inherited,
+        name=NodeName(f"{reserve_basename(settings.name_prefix)}@{host}"),
+        # `open_node` would prefer this cookie to BARNACLE_COOKIE, which the workers do not.
+        cookie=inherited.cookie if read_cookie_variable() is None else None,
+        hidden=True,
+        listens=False,
+        listen_host=None,
+        auto_connect="always",
+    )
+
+
+def _replace_basename(strategy: AnyStrategy, old: str, new: str) -> Strategy:
+    """Correct the names from strategies that expect peers to have the local base name."""
+    return barnacle_trio.rename(
+        strategy, lambda name: f"{new}@{name.host}" if name.basename == old else name
+    )

@@ -1,0 +1,81 @@
+"""`open_client_node`, which opens the node of a blocking client for Trio and asyncio programs."""
+
+import asyncio
+
+import pytest
+import trio
+
+from barnacle_trio import ConfigurationError, Node, aio, local_epmd, open_client_node, open_node
+from barnacle_trio._client import quiet_start
+from barnacle_trio._strategy import SERVE_MODE, ServeMode
+from tests.blocking.worker import COOKIE, double
+from tests.support.beam import unique
+
+
+async def test_hidden_nodes_with_unique_names_call_a_worker(client_env, nursery):
+    async with (
+        open_node(unique("worker")) as worker,
+        open_client_node() as first,
+        open_client_node(local_epmd(), cookie=COOKIE) as second,
+    ):
+        await nursery.start(worker.serve, double)
+        for node in first, second:
+            assert isinstance(node, Node)
+            assert await node.run(double, 21) == 42
+        assert worker.hidden_nodes.value == {first.name, second.name}
+        assert first.name != second.name
+
+
+async def test_waiting_call_makes_a_lonely_client_poll_every_second(autojump_clock):
+    polls = []
+
+    async def nobody(local):
+        polls.append(trio.current_time())
+        return []
+
+    async with open_client_node(nobody, cookie=COOKIE) as node:
+        await trio.sleep(20)
+        assert len(polls) <= 6
+        with pytest.raises(TimeoutError):
+            await node.run(double.options(timeout=20), 1)
+        assert len(polls) >= 22
+
+
+def test_asyncio_client_calls_a_worker(client_env, worker):
+    async def main():
+        async with aio.open_client_node() as node:
+            return await node.run(double, 21)
+
+    assert asyncio.run(main()) == 42
+
+
+async def test_only_the_barnacle_of_the_client_is_unannounced_and_quiet():
+    send_mode, modes = trio.open_memory_channel(1)
+
+    class Served:
+        async def __call__(self, local):
+            return []
+
+        async def serve(self, local, *, changed, task_status):
+            send_mode.send_nowait(SERVE_MODE.get())
+            task_status.started()
+            await trio.sleep_forever()
+
+    async with open_client_node(Served(), cookie=COOKIE, host="10.1.2.3") as node:
+        assert node.name.host == "10.1.2.3"
+        assert await modes.receive() is ServeMode.QUERY
+        assert (SERVE_MODE.get(), quiet_start._current.get()) == (ServeMode.CLUSTER, None)
+
+
+async def test_exception_from_the_block_is_not_wrapped():
+    with pytest.raises(KeyError):
+        async with open_client_node(local_epmd(), cookie=COOKIE):
+            raise KeyError
+
+
+@pytest.mark.parametrize("function", [open_client_node, aio.open_client_node], ids=["trio", "aio"])
+def test_arguments_are_checked_at_the_call(function):
+    with pytest.raises(ConfigurationError, match="host must be"):
+        function(host="a b")
+    with pytest.raises(ConfigurationError, match="strategy"):
+        function("web@127.0.0.1")

@@ -1,0 +1,105 @@
+"""The ``BARNACLE_TLS_*`` variables turn TLS on for nodes, clients and commands."""
+
+import pytest
+
+from barnacle_trio import ConfigurationError, NodeOptions, epmd, open_client_node, open_node
+from barnacle_trio.testing import open_memory_nodes
+from tests.remote.shop import nap
+from tests.support.beam import COOKIE, unique
+from tests.support.cli_lab import barnacle, environ
+from tests.support.tls_lab import Lab
+
+
+@pytest.fixture
+def lab(tmp_path):
+    return Lab(tmp_path)
+
+
+def variables(tls):
+    values = {"CERT": tls.cert, "KEY": tls.key, "CA": tls.ca, "PASSWORD": tls.password or ""}
+    return {f"BARNACLE_TLS_{name}": str(value) for name, value in values.items()}
+
+
+async def test_nodes_and_clients_use_the_variables(lab, monkeypatch, nursery):
+    for name, value in variables(lab.encrypted("open sesame")).items():
+        monkeypatch.setenv(name, value)
+
+    async with (
+        open_node(unique("worker"), cookie=COOKIE, tls=lab.options()) as worker,
+        open_node(unique("shop"), cookie=COOKIE) as shop,
+        open_client_node(epmd([worker.name]), cookie=COOKIE) as client,
+    ):
+        await nursery.start(worker.serve, nap)
+        await shop.connect(worker.name)
+        assert await client.run(nap, 0) == await shop.run(nap, 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        ("CERT", "set BARNACLE_TLS_CA, or unset BARNACLE_TLS_CERT"),
+        ("CA", "set BARNACLE_TLS_CERT, or unset BARNACLE_TLS_CA"),
+        ("KEY", "set BARNACLE_TLS_CERT and BARNACLE_TLS_CA, or unset BARNACLE_TLS_KEY"),
+    ],
+)
+async def test_incomplete_variables_are_an_error(monkeypatch, given, advice):
+    monkeypatch.setenv(f"BARNACLE_TLS_{given}", "file.pem")
+    with pytest.raises(ConfigurationError, match=f"{advice}$"):
+        async with open_node(unique("shop"), cookie=COOKIE):
+            pass
+
+
+async def test_key_in_place_of_its_path_is_not_repeated(lab, monkeypatch):
+    monkeypatch.setenv("BARNACLE_TLS_KEY", lab.options().key.read_text())
+    with pytest.raises(ConfigurationError, match=r"^\w+ must be the path of a PEM file, not its"):
+        async with open_node(unique("shop"), cookie=COOKIE):
+            pass
+
+
+async def test_other_settings_and_memory_nodes_ignore_the_variables(lab, monkeypatch):
+    monkeypatch.setenv("BARNACLE_TLS_KEY", "missing.pem")
+    tls = lab.options()
+    flags = {"ERL_FLAGS": f"-name {unique('flags')} {' '.join(lab.flags(tls)[:4])}"}
+    async with (
+        open_node(unique("argument"), cookie=COOKIE, tls=tls) as first,
+        open_node(NodeOptions.from_erl_flags(flags), cookie=COOKIE) as second,
+        open_memory_nodes("memory@h"),
+    ):
+        assert await first.ping(second.name)
+
+
+async def test_password_alone_turns_nothing_on(monkeypatch):
+    async with open_node(unique("plain"), cookie=COOKIE) as plain:
+        monkeypatch.setenv("BARNACLE_TLS_PASSWORD", "open sesame")
+        async with open_node(unique("shop"), cookie=COOKIE) as shop:
+            assert await shop.ping(plain.name)
+
+
+@pytest.mark.slow
+async def test_commands_use_the_variables(lab):
+    shared = lab.options("cluster.example", check_name="any")
+    async with (
+        open_node(unique("own"), cookie=COOKIE, tls=(own := lab.options(file="own"))) as first,
+        open_node(unique("shared"), cookie=COOKIE, tls=shared) as second,
+    ):
+        for command in "ping", "doctor", "status":
+            result = await barnacle(command, first.name, env=environ(**variables(own)))
+            assert result.code == 0, result
+
+        arguments = "ping", second.name, "--tls-check-name", "any"
+        assert (await barnacle(*arguments, env=environ(**variables(shared)))).code == 0
+
+
+@pytest.mark.slow
+async def test_refused_command_gets_advice_that_works(lab, nursery):
+    worker_tls = lab.options("127.0.0.1", file="worker")
+    async with open_node(unique("worker"), cookie=COOKIE, tls=worker_tls) as worker:
+        await nursery.start(worker.serve, nap)
+        env = environ(**variables(lab.options("10.1.2.3")), BARNACLE_STRATEGY=f"epmd:{worker.name}")
+
+        result = await barnacle("call", "nap", "0", "--timeout", "3", env=env)
+        assert "set BARNACLE_NAME=NAME@HOST" in result.err
+        assert "host=" not in result.err
+
+        result = await barnacle("call", "nap", "0", env=env | {"BARNACLE_NAME": "ann@10.1.2.3"})
+        assert (result.code, result.out) == (0, "0.0\n"), result
