@@ -10,19 +10,12 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Protocol
 
 # This many nested calls may always wait, so that a function can keep a fast worker busy.
 MIN_WAITING_CALLS = 8
 # A paused function starts another call after this many seconds without progress. The waiting calls
 # might depend on that call.
 MAX_PAUSE_SECONDS = 1.0
-
-
-class Callee(Protocol):
-    """The queue for one function that is called."""
-
-    worker_slots: int
 
 
 class Backpressure:
@@ -33,14 +26,14 @@ class Backpressure:
 
     def __init__(self, wake: Callable[[], object]) -> None:
         self._wake = wake
-        self._waiting: Counter[Callee] = Counter()
+        self._waiting: Counter[Callable[[], int]] = Counter()
         self._last_progress = -math.inf
 
-    def count_waiting(self, callee: Callee, change: int) -> None:
-        """Adjust the number of nested calls that wait in a queue."""
-        self._waiting[callee] += change
-        if not self._waiting[callee]:
-            del self._waiting[callee]
+    def count_waiting(self, count_slots: Callable[[], int], change: int) -> None:
+        """Adjust the number of nested calls that wait for the slots that ``count_slots`` counts."""
+        self._waiting[count_slots] += change
+        if not self._waiting[count_slots]:
+            del self._waiting[count_slots]
         if change < 0:
             self._wake()
 
@@ -55,9 +48,9 @@ class Backpressure:
             return None
 
         # Calls of a function that nobody serves do not count, since there is no queue to relieve.
-        served = [callee for callee in self._waiting if callee.worker_slots]
-        waiting = sum(self._waiting[callee] for callee in served)
-        slots = sum(callee.worker_slots for callee in served)
+        served = [count_slots for count_slots in self._waiting if count_slots()]
+        waiting = sum(self._waiting[count_slots] for count_slots in served)
+        slots = sum(count_slots() for count_slots in served)
         return end if waiting > max(slots, MIN_WAITING_CALLS) else None
 
 

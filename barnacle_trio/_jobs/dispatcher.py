@@ -10,14 +10,16 @@ from functools import partial
 from typing import Any, Protocol
 
 from barnacle_trio._errors import ProcessDown, copy_exception
+from barnacle_trio.distribution._connections.peers import ConnectionManager
 from barnacle_trio.etf import Atom
 from .averages import MovingAverage
 from .backlog import Backlog
 from .job import Job, JobTimeoutError
 from .pending import PendingJob, ReceivedGrant, WorkerLink
-from .protocol import ENTRY_BYTES, SHARED_MESSAGE_BYTES, BacklogReport
+from .protocol import ENTRY_BYTES, NO_BACKLOG, SHARED_MESSAGE_BYTES, BacklogReport
 from .roster import Roster
-from .routing import Prober, Routing
+from .routing import Routing
+from .timers import Timers
 
 # An argument up to this size is offered to a worker that seems idle, which saves a round trip. It
 # must be sent again if the worker returns it.
@@ -25,6 +27,12 @@ MAX_JOB_OFFER_BYTES = 1024
 MAX_CALL_OFFER_BYTES = 65 * 1024
 # The offers in one message. With more, the submitter would be idle while the worker runs them all.
 MAX_OFFERED_JOBS = 25
+# A reservation that goes unused costs three messages, and keeps a slot idle for a round trip. So if
+# there are more than `FEW_WORKERS`, each waiting job reserves at `RESERVATIONS_PER_JOB` of them,
+# and one more is added whenever the oldest job has waited for another `RESERVATION_INTERVAL`.
+FEW_WORKERS = 8
+RESERVATIONS_PER_JOB = 2
+RESERVATION_INTERVAL = 0.002
 # Seconds for which a retried job waits for a different worker before it may go to the same one.
 OTHER_WORKER_TIMEOUT = 0.05
 # Seconds for which a worker gets no jobs after it refused a gen_server call.
@@ -90,7 +98,7 @@ class Dispatcher:
     def __init__(
         self,
         output: DispatcherOutput,
-        prober: Prober,
+        connections: ConnectionManager,
         *,
         is_nested: bool,
         is_for_calls: bool,
@@ -103,16 +111,14 @@ class Dispatcher:
         self._max_offer_bytes = MAX_CALL_OFFER_BYTES if is_for_calls else MAX_JOB_OFFER_BYTES
         self.roster = Roster()
         self.workers = self.roster.workers
-        self.backlog = Backlog()
+        self.backlog = Backlog(lambda: self.roster.slots)
         self.submitted = 0
 
-        self._routing = Routing(self.workers, prober, output.is_discovering)
+        self._routing = Routing(self.workers, connections, output.is_discovering)
         self._grants: list[tuple[WorkerLink, ReceivedGrant]] = []  # Not answered yet.
         self._attempt_numbers = itertools.count(1)
-        self._next_timeout = math.inf  # No attempt times out earlier.
+        self._timers = Timers()
         self._next_report = math.inf
-        # The length and the abandoned jobs in the last report, if all workers got the same one.
-        self._reported: tuple[int, int] | None = (0, 0)
         self._plain_call_seconds = MovingAverage()
         # None while there are workers, and infinite once their absence was logged.
         self._next_worker_check: float | None = None
@@ -216,17 +222,24 @@ class Dispatcher:
         self.roster.set_closing(worker)
         self.returned(worker, [attempt for attempt in worker.attempts if attempt not in held])
 
-    def worker_down(self, worker: WorkerLink, reason: Any, now: float) -> None:
+    def worker_down(
+        self, worker: WorkerLink, reason: Any, now: float, *, was_closed_by_us: bool = False
+    ) -> None:
         """Handle the end of the session with a worker, and the loss of all its jobs."""
         worker.reserved = 0
-        worker.reported_deadline = math.inf
+        worker.report = NO_BACKLOG
         worker.sends_ahead = False
         worker.has_replied = False
         self._grants = [entry for entry in self._grants if entry[0] is not worker]
         self.back_off(worker, now, is_lost=True)
 
         for attempt in list(worker.attempts):
-            self.lost(worker, attempt, process_down(worker, reason), now)
+            error = process_down(worker, reason)
+            if reason is _NOCONNECTION and was_closed_by_us:
+                error._hint = (
+                    "this node closed the connection: by pruning, disconnect() or its own shutdown"
+                )
+            self.lost(worker, attempt, error, now)
 
     def back_off(self, worker: WorkerLink, now: float, *, is_lost: bool) -> None:
         """Stop choosing a worker for a while: briefly if it was busy, longer if it was lost."""
@@ -239,8 +252,8 @@ class Dispatcher:
         """Send jobs and reservations, and return the time at which to call this again."""
         backlog = self.backlog
         roster = self.roster
-        if now >= self._next_timeout:
-            self._time_out_attempts(now)
+        if now >= self._timers.next_deadline:
+            self._timers.run_expired(now)
         if now >= backlog.next_release:
             backlog.release_retries(now)
         if roster.is_stale or now >= roster.next_return:
@@ -251,19 +264,19 @@ class Dispatcher:
             self._answer_grants(now)
         if backlog.length:
             self._send_without_grants(now)
-        if backlog.length:
-            self._reserve(roster.available, now)
+        next_reservation = self._reserve_at_some(now) if backlog.length else math.inf
 
         next_check = math.inf if roster.available else self._check_for_workers(now)
         if now >= self._next_report:
-            self._report_backlog(now)
+            self.report_backlog(now)
         if backlog.length and self._is_for_calls and self._next_report == math.inf:
             self._next_report = now + REPORT_INTERVAL
 
         return min(
             next_check,
             self._next_report,
-            self._next_timeout,
+            next_reservation,
+            self._timers.next_deadline,
             self._routing.recheck_at,
             backlog.next_release,
             roster.next_return,
@@ -274,7 +287,6 @@ class Dispatcher:
             self._output.forget_worker(worker)
             self._grants = [entry for entry in self._grants if entry[0] is not worker]
 
-        self.backlog.worker_slots = self.roster.slots
         if self.roster.available:
             self._next_worker_check = None
 
@@ -284,7 +296,7 @@ class Dispatcher:
             jobs = self._take_for_grant(worker, grant, now) if worker.slots else []
             worker.reserved = self._demand(worker, now)
             if worker.reserved:
-                self._describe_demand(worker, now)
+                self._describe_demand(worker, self.backlog.latest_deadline, now)
             self._output.send_jobs(worker, grant.number, jobs)
         self._grants.clear()
 
@@ -293,7 +305,7 @@ class Dispatcher:
     ) -> list[PendingJob]:
         jobs: list[PendingJob] = []
         total_bytes = 0
-        cutoff = now + grant.min_time_left
+        cutoff = now + grant.min_time_left if grant.min_time_left else -math.inf
         accepts = self._routing.filter_for(worker, now)
 
         while len(jobs) < grant.max_jobs:
@@ -302,7 +314,7 @@ class Dispatcher:
                 break
             if len(job.payload) > grant.max_bytes:
                 self.backlog.remove(job)
-                self._count_loss(job, worker, process_down(worker, _SYSTEM_LIMIT), now)
+                self._count_loss(job, worker, _too_large(job, worker, grant.max_bytes), now)
                 continue
 
             # A retried job is sent alone, so that a job that kills its worker does not cause the
@@ -325,7 +337,7 @@ class Dispatcher:
         offers: dict[WorkerLink, list[PendingJob]] = {}
 
         while self.backlog.length and (worker := self.roster.least_busy(is_candidate)):
-            job = self.backlog.next_for(worker, now, self._routing.filter_for(worker, now))
+            job = self.backlog.next_for(worker, -math.inf, self._routing.filter_for(worker, now))
             if job is None or (worker.has_queue and not self._may_offer(job, worker)):
                 excluded.add(worker)
             elif worker.has_queue and self._is_for_calls and not worker.has_replied:
@@ -357,48 +369,60 @@ class Dispatcher:
             return len(worker.attempts) < 2 * worker.slots
         return len(worker.attempts) < worker.slots
 
-    def _reserve(self, available: list[WorkerLink], now: float) -> None:
-        # Workers are not told when fewer jobs are ready: declining the next grant is cheaper.
-        for worker in available:
-            if not worker.has_queue or not (demand := self._demand(worker, now)):
-                continue
+    def _reserve_at_some(self, now: float) -> float:
+        """Reserve at more workers the longer jobs wait. Return when to add the next ones."""
+        available = self.roster.available
+        wanted = RESERVATIONS_PER_JOB * self.backlog.length
+        if len(available) > max(wanted, FEW_WORKERS):
+            waited = now - self.backlog.waiting_since(now)
+            chosen = [worker for worker in available if worker.reserved]
+            missing = max(0, wanted + int(waited / RESERVATION_INTERVAL) - len(chosen))
+            others = [w for w in available if not w.reserved and self._demand(w, now)]
+            if missing < len(others):
+                self._reserve(chosen + random.sample(others, missing), now)
+                return now + max(RESERVATION_INTERVAL, waited / 2)
 
-            self._describe_demand(worker, now)
-            if demand > worker.reserved:
-                worker.reserved = demand
-                self._output.send_reserve(worker)
+        self._reserve(available, now)
+        return math.inf
+
+    def _reserve(self, workers: list[WorkerLink], now: float) -> None:
+        # Workers are not told when fewer jobs are ready: declining the next grant is cheaper.
+        deadline = self.backlog.latest_deadline
+        for worker in workers:
+            if demand := self._demand(worker, now):
+                self._describe_demand(worker, deadline, now)
+                if demand > worker.reserved:
+                    worker.reserved = demand
+                    self._output.send_reserve(worker)
 
     def _demand(self, worker: WorkerLink, now: float) -> int:
-        if not worker.slots or not self.backlog.length:
+        if not worker.has_queue or not worker.slots or not self.backlog.length:
             return 0
 
         limit = max(worker.slots, worker.capacity)
         return self.backlog.count_for(worker, limit, self._routing.filter_for(worker, now))
 
-    def _describe_demand(self, worker: WorkerLink, now: float) -> None:
+    def _describe_demand(self, worker: WorkerLink, deadline: float, now: float) -> None:
         """Tell a worker what has changed about the waiting calls, other than their number."""
         if worker.sends_ahead != self.backlog.may_go_ahead:
             worker.sends_ahead = not worker.sends_ahead
             self._output.send_ahead(worker)
 
-        deadline = self.backlog.latest_deadline
         tolerance = 0 if deadline == math.inf else max(deadline - now, 0) * DEADLINE_TOLERANCE
-        if not deadline - tolerance <= worker.reported_deadline <= deadline + tolerance:
+        if not deadline - tolerance <= worker.report.deadline <= deadline + tolerance:
             self._send_report(worker, self.backlog.report(now))
 
-    def _report_backlog(self, now: float) -> None:
+    def report_backlog(self, now: float) -> None:
         """Let workers show the length of the backlog."""
         self._next_report = math.inf
         report = self.backlog.report(now)
-        if report.length or self._reported != (0, report.abandoned):
-            for worker in self.roster.available:
-                if worker.has_queue:
-                    self._send_report(worker, report)
-            self._reported = (report.length, report.abandoned)
+        for worker in self.roster.available:
+            is_outdated = worker.report.length or worker.report.abandoned != report.abandoned
+            if worker.has_queue and (is_outdated or (report.length and worker.reserved)):
+                self._send_report(worker, report)
 
     def _send_report(self, worker: WorkerLink, report: BacklogReport) -> None:
-        worker.reported_deadline = report.deadline
-        self._reported = None
+        worker.report = report
         self._output.send_backlog(worker, report)
 
     def _begin_attempt(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
@@ -411,7 +435,8 @@ class Dispatcher:
         self.submitted += 1
 
         if job.policy.timeout < math.inf:
-            self._next_timeout = min(self._next_timeout, now + job.policy.timeout)
+            deadline = now + job.policy.timeout
+            job.timer = self._timers.add(deadline, partial(self._time_out, job, worker, deadline))
         job.owner.job_sent(job)
 
     def _end_attempt(self, worker: WorkerLink, attempt: int) -> PendingJob | None:
@@ -420,6 +445,8 @@ class Dispatcher:
         if job is not None:
             job.worker = None
             self.submitted -= 1
+            if job.timer:
+                self._timers.cancel(job.timer)
         return job
 
     def _cancel_attempt(self, worker: WorkerLink, attempt: int) -> None:
@@ -457,19 +484,10 @@ class Dispatcher:
         self._on_job_end(job, True)
         job.owner.job_done(job, Job(job.argument, error=error), 0)
 
-    def _time_out_attempts(self, now: float) -> None:
-        self._next_timeout = math.inf
-
-        for worker in self.workers.values():
-            for attempt, job in list(worker.attempts.items()):
-                timeout = job.policy.timeout
-                if job.sent_at + timeout > now:
-                    self._next_timeout = min(self._next_timeout, job.sent_at + timeout)
-                    continue
-
-                self._cancel_attempt(worker, attempt)
-                error = JobTimeoutError(f"{worker.node} did not finish the job in {timeout:g} s")
-                self.failed(worker, attempt, error, now)
+    def _time_out(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
+        self._cancel_attempt(worker, job.attempt)
+        error = JobTimeoutError(f"{worker.node} did not finish the job in {job.policy.timeout:g} s")
+        self.failed(worker, job.attempt, error, now)
 
     def _check_for_workers(self, now: float) -> float:
         """Report jobs that have waited too long without any worker. Return the next check time."""
@@ -495,7 +513,7 @@ class Dispatcher:
                 # A job that has lost a worker may have run, and its error must say so.
                 self._abandon(job, job.last_loss or copy_exception(error))
 
-        next_due = self.backlog.report(now).waiting_since + NO_WORKER_WARNING_DELAY
+        next_due = self.backlog.waiting_since(now) + NO_WORKER_WARNING_DELAY
         self._next_worker_check = max(next_due, now + NO_WORKER_CHECK_INTERVAL)
         return self._next_worker_check
 
@@ -512,6 +530,16 @@ def _group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
         groups[-1].append(job)
         free_bytes -= size
     return groups
+
+
+def _too_large(job: PendingJob, worker: WorkerLink, max_bytes: int) -> ProcessDown:
+    error = process_down(worker, _SYSTEM_LIMIT)
+    error._message = (
+        f"the request has {len(job.payload)} bytes, but the worker at {worker.node} accepts "
+        f"{max_bytes} (system_limit), so nothing has run{' there' if job.losses else ''}. "
+        "Send less, or raise max_message at the worker"
+    )
+    return error
 
 
 def process_down(worker: WorkerLink, reason: Any) -> ProcessDown:

@@ -12,7 +12,8 @@ from barnacle_trio._names import NodeName
 from barnacle_trio.etf import Pid
 from .backpressure import Backpressure
 from .job import Job
-from .protocol import SHARED_MESSAGE_BYTES, Payload
+from .protocol import NO_BACKLOG, SHARED_MESSAGE_BYTES, BacklogReport, Payload
+from .slots import FunctionCall
 
 
 class RetryPolicy(NamedTuple):
@@ -38,12 +39,13 @@ class PendingJob:
     """A job that has no final result yet."""
 
     owner: JobOwner
-    lane: object  # The job's sub-queue in the `FairQueue`. Lanes are served round-robin.
+    lane: object  # The job's lane in the `Backlog`.
     argument: Any
     payload: Payload  # The encoded argument.
     policy: RetryPolicy
     shape: Hashable = None  # Jobs with equal shapes fit the same workers; see `WorkerLink.fit`.
-    parent: Backpressure | None = None  # Of the function that waits for this job.
+    parent: FunctionCall | None = None  # The running call that waits for this one.
+    backpressure: Backpressure | None = None  # Of that call's function.
     deadline: float = math.inf  # When the result will be too late for its owner.
 
     queued_at: float = 0.0
@@ -60,6 +62,11 @@ class PendingJob:
     worker: WorkerLink | None = None
     attempt: int = 0
     sent_at: float = 0.0
+    timer: int = 0  # For `RetryPolicy.timeout`.
+
+    def effective_deadline(self) -> float:
+        """Return the deadline by which the job is scheduled: its own, or else its parent's."""
+        return self.deadline if self.parent is None else min(self.deadline, self.parent.deadline)
 
 
 class Fit(Enum):
@@ -77,7 +84,7 @@ class ReceivedGrant(NamedTuple):
     max_jobs: int
     target_bytes: int  # For all jobs together. A single job may be larger.
     max_bytes: int  # For one argument.
-    min_time_left: float = 0.0  # A job with fewer seconds left would probably time out.
+    min_time_left: float = 0.0  # See `Scheduler.min_time_left`.
     is_advance: bool = False  # Whether the jobs will have to wait for a slot; see `pipeline.py`.
 
 
@@ -105,7 +112,7 @@ class WorkerLink:
     has_replied: bool = False  # Whether the worker is known to have opened the session.
     accepts_split: bool = False  # See `protocol.pack_payload`.
     reserved: int = 0  # The number of ready jobs that was last announced to this worker.
-    reported_deadline: float = math.inf  # From the last `BacklogReport` for this worker.
+    report: BacklogReport = NO_BACKLOG  # The last one that was sent to this worker.
     sends_ahead: bool = False  # Whether the worker was invited to send advance grants.
     attempts: dict[int, PendingJob] = field(default_factory=dict)
 

@@ -83,7 +83,7 @@ class BacklogReport(NamedTuple):
 
     length: int
     waiting_since: float  # When the oldest job was queued.
-    deadline: float  # After this time, no job's result is of any use.
+    deadline: float  # Of the freshest job.
     abandoned: int  # How many jobs were ever given up before a worker took them.
 
     def to_command(self, now: float) -> tuple[Any, ...]:
@@ -97,11 +97,17 @@ class BacklogReport(NamedTuple):
         """Read the command ``backlog``. Return None if it is malformed."""
         match command:
             case (_, int(length), int(age), time_left, int(abandoned)):
-                deadline = now + seconds(time_left) if type(time_left) is int else math.inf
                 return BacklogReport(
-                    bounded(length), now - seconds(age), deadline, bounded(abandoned)
+                    bounded(length),
+                    now - seconds(age),
+                    deadline(time_left, now),
+                    bounded(abandoned),
                 )
         return None
+
+
+# What a worker assumes until it gets a report.
+NO_BACKLOG = BacklogReport(length=0, waiting_since=0.0, deadline=math.inf, abandoned=0)
 
 
 def bounded(number: int) -> int:
@@ -117,6 +123,11 @@ def milliseconds(duration: float) -> int:
 def seconds(duration: int) -> float:
     """Convert a duration in a message to seconds."""
     return bounded(duration) / 1000
+
+
+def deadline(time_left: Any, now: float) -> float:
+    """Convert the time left in a message, which may be ``infinity``, to a deadline."""
+    return now + seconds(time_left) if type(time_left) is int else math.inf
 
 
 def plain_group(name: str) -> Atom:

@@ -10,10 +10,7 @@ from .protocol import Level
 
 
 class Lane(NamedTuple):
-    """The key of a sub-queue in the worker's queue: a submitting node and a nesting level.
-
-    Lanes are served round-robin, so all submitters in one lane count as one for fairness.
-    """
+    """The key of a lane in the worker's queue. All submitters in one lane take turns as one."""
 
     node: str
     level: Level
@@ -27,16 +24,12 @@ class Reservation:
     owner: Any
     demand: int = 0  # The number of the submitter's ready jobs that no grant covers yet.
     grants: dict[int, Grant] = field(default_factory=dict)  # Unanswered, by `Grant.number`.
-    deadline: float = math.inf  # When the last of these jobs will have timed out.
+    deadline: float = math.inf  # When the freshest of these jobs will have timed out.
     overdue: int = 0  # How many of these grants have timed out.
 
     # See `pipeline.py`.
     granted_ahead: int = 0  # The number of jobs that unanswered advance grants cover.
-    sent_ahead: dict[JobRequest, None] = field(default_factory=dict)  # They wait for a slot.
-
-    @property
-    def jobs_ahead(self) -> int:
-        return self.granted_ahead + len(self.sent_ahead)
+    sent_ahead: int = 0  # The number of jobs that have answered such grants, and wait for a slot.
 
 
 @dataclass(eq=False, slots=True)
@@ -63,11 +56,22 @@ class JobRequest:
     key: Any
     argument: Any
     size: int
+    deadline: float | None = None  # When its result will be too late, if its submitter has said so.
     alone: bool = False  # Whether it must not be part of a batch.
-    turn: Turn | None = None
+    arrival: Arrival | None = None  # Set while it waits for a slot.
+    turn: Turn | None = None  # Set once it has one.
     is_cancelled: bool = False
-    sent_ahead_for: Reservation | None = None  # Set if it answers an advance grant.
-    deadline: ClassVar[float] = math.inf  # It has come this far, so it is never passed over.
+
+
+@dataclass(eq=False, slots=True)
+class Arrival:
+    """Jobs that have arrived together, and wait for a slot."""
+
+    lane: Lane
+    requests: dict[JobRequest, None]
+    timer: int = 0  # It returns the jobs to their submitter.
+    sent_ahead_for: Reservation | None = None  # Set if the jobs answer an advance grant.
+    deadline: ClassVar[float] = math.inf  # They have come this far, so they keep their turn.
 
 
 @dataclass(eq=False, slots=True)
@@ -83,6 +87,7 @@ class Turn:
     requests: list[JobRequest] = field(default_factory=list)
     granted_at: float | None = None
     started_at: float = 0.0
+    timer: int = 0  # It ends the wait for the grants, and later limits the turn's duration.
     is_cut_short: bool = False  # Whether one of its jobs was cancelled.
     is_suspended: bool = False
     withholds_slot: bool = False  # Whether only `Level.LOCKED` jobs may use its freed slot.

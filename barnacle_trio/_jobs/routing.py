@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Protocol
 
-from barnacle_trio._names import NodeName
+from barnacle_trio.distribution._connections.peers import ConnectionManager
 from barnacle_trio.etf import Pid
 from .pending import Fit, WorkerLink
 
@@ -19,16 +18,6 @@ SUSPECT_UNRESPONSIVE_SECONDS = 0.1
 PROBE_INTERVAL = 0.1
 
 
-class Prober(Protocol):
-    """Finds out whether nodes respond."""
-
-    def probe(self, node: NodeName) -> None:
-        """Ask a node for a reply, unless an earlier probe is unanswered."""
-
-    def unanswered_since(self, node: NodeName) -> float | None:
-        """Return when the oldest unanswered probe was sent to a node, if there is one."""
-
-
 class Routing:
     """Keeps jobs away from workers that are silent, or that have an unsuitable function.
 
@@ -36,21 +25,24 @@ class Routing:
     """
 
     def __init__(
-        self, workers: dict[Pid, WorkerLink], prober: Prober, is_discovering: Callable[[], bool]
+        self,
+        workers: dict[Pid, WorkerLink],
+        connections: ConnectionManager,
+        is_discovering: Callable[[], bool],
     ) -> None:
         self._is_discovering = is_discovering
         self._workers = workers
-        self._prober = prober
+        self._connections = connections
         self.recheck_at = math.inf  # When a worker might take a job that it was denied.
 
     def suspect(self, worker: WorkerLink) -> None:
         """Record that a worker did not finish a job in time, and probe its node."""
         worker.is_suspect = True
-        self._prober.probe(worker.node)
+        self._connections.probe(worker.node)
 
     def is_silent(self, worker: WorkerLink) -> bool:
         """Return whether a worker's node has not replied since `suspect` was called."""
-        if worker.is_suspect and self._prober.unanswered_since(worker.node) is None:
+        if worker.is_suspect and self._connections.unanswered_since(worker.node) is None:
             worker.is_suspect = False
         return worker.is_suspect
 
@@ -80,7 +72,7 @@ class Routing:
         limit = SUSPECT_UNRESPONSIVE_SECONDS if self.is_silent(worker) else UNRESPONSIVE_SECONDS
         if now >= worker.next_probe_at:
             worker.next_probe_at = now + PROBE_INTERVAL
-            self._prober.probe(worker.node)
+            self._connections.probe(worker.node)
 
-        since = self._prober.unanswered_since(worker.node)
+        since = self._connections.unanswered_since(worker.node)
         return since is not None and now - since >= limit

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Protocol
@@ -132,9 +133,9 @@ class SubmitterSession:
         level = options.get(protocol.LEVEL)
         lane = Lane(node, Level(level) if level in tuple(Level) else Level.TOP)
         self.reservation = Reservation(lane, self)
-        time_left = options.get(protocol.TIME_LEFT)
-        if type(time_left) is int:
-            self.reservation.deadline = now + protocol.seconds(time_left)
+        self.reservation.deadline = protocol.deadline(options.get(protocol.TIME_LEFT), now)
+        # The default for the session's jobs. Legacy submitters do not state deadlines.
+        self._deadline = self.reservation.deadline if protocol.TIME_LEFT in options else None
 
         max_bytes = options.get(protocol.MAX_BYTES)
         self._max_result_bytes = max_bytes if type(max_bytes) is int else self._limits.max_bytes
@@ -180,14 +181,14 @@ class SubmitterSession:
                 self._abandoned = report.abandoned
 
     def _handle_run(self, grant: int | None, entries: list[Any], now: float) -> None:
-        requests = [request for entry in entries if (request := self._accept(entry)) is not None]
+        requests = [request for entry in entries if (request := self._accept(entry, now))]
 
         if grant is not None:
             self._scheduler.answer(self.reservation, grant, requests, now)
         else:
             self._scheduler.offer(requests, now)
 
-    def _accept(self, entry: Any) -> JobRequest | None:
+    def _accept(self, entry: Any, now: float) -> JobRequest | None:
         """Return the request for a job that has arrived, or None if the job cannot run."""
         if type(entry) is not tuple or len(entry) != 3:
             return None
@@ -209,8 +210,11 @@ class SubmitterSession:
         if self._adapt is not None:
             argument = self._adapt(argument)
 
-        alone = type(metadata) is dict and metadata.get(protocol.ALONE) is True
-        request = JobRequest(self.reservation.lane, self, key, argument, size, alone)
+        request = JobRequest(self.reservation.lane, self, key, argument, size, self._deadline)
+        if metadata and type(metadata) is dict:
+            request.alone = metadata.get(protocol.ALONE) is True
+            if protocol.TIME_LEFT in metadata:
+                request.deadline = protocol.deadline(metadata[protocol.TIME_LEFT], now)
         self.requests[key] = request
         return request
 
@@ -232,7 +236,7 @@ class SubmitterSession:
         tag = protocol.ADVANCE if grant.is_advance else protocol.GRANT
         event = (tag, grant.number, grant.max_jobs, target_bytes, max_bytes)
         if self._has_declared:
-            self.send((*event, protocol.milliseconds(self._scheduler.min_time_left)))
+            self.send((*event, math.ceil(1000 * self._scheduler.min_time_left)))
         else:
             self.send(event)
 

@@ -1,42 +1,69 @@
-"""Lets a job give up its slot while it waits for jobs that it has submitted."""
+"""A running job, as the jobs that it submits see it. It gives up its slot while it waits."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from threading import get_ident
-from typing import Protocol
 
-from barnacle_trio._execution.running import thread_released
-from barnacle_trio._util.task_context import held_locks
+from barnacle_trio._execution.running import RunningCall, current_call, thread_released
+from barnacle_trio._util.task_context import detach_decimal_context, held_locks
 from .protocol import Level
+from .queue_items import JobRequest
 
 
-class SlotHolder(Protocol):
-    """A running call of a job function."""
+class FunctionCall(RunningCall):
+    """One call of the job function: a single job, or a batch.
 
-    loop_thread: int
+    The last argument of ``release_slot`` and ``reacquire_slot`` says whether the task holds a lock.
+    """
 
-    @property
-    def is_over(self) -> bool:
-        """Whether the call has ended. Tasks that it started elsewhere may still submit jobs."""
+    __slots__ = ("is_over", "loop_thread", "reacquire_slot", "release_slot", "requests")
+
+    def __init__(
+        self,
+        name: str,
+        requests: list[JobRequest],
+        release_slot: Callable[[bool], None],
+        reacquire_slot: Callable[[FunctionCall, bool], Awaitable[None]],
+    ) -> None:
+        super().__init__(name)
+        self.release_slot = release_slot
+        self.reacquire_slot = reacquire_slot
+        self.requests = requests
+        self.is_over = False  # Tasks that the call started elsewhere may still submit jobs.
 
     @property
     def level(self) -> Level:
-        """The nesting level at which the running job was submitted."""
+        """The nesting level at which the call's jobs were submitted."""
+        return self.requests[0].lane.level
 
-    def release_slot(self, *, holds_lock: bool) -> None:
-        """Free this job's worker slot, so that other jobs can run while this one waits."""
+    @property
+    def is_cancelled(self) -> bool:
+        return all(request.is_cancelled for request in self.requests)
 
-    async def reacquire_slot(self, *, holds_lock: bool) -> None:
-        """Undo one `release_slot`. If no other release is outstanding, wait for a free slot."""
+    @property
+    def deadline(self) -> float:
+        """When the result will be too late. Nested calls inherit this.
+
+        It is infinite once nobody waits for the result, so that a shielded clean-up gets its turn.
+        """
+        deadlines = (r.deadline or math.inf for r in self.requests if not r.is_cancelled)
+        return math.inf if self.is_over else max(deadlines, default=math.inf)
+
+    def enter_context(self) -> None:
+        current_job.set(self)
+        current_call.set(self)
+        held_locks.set(set())
+        detach_decimal_context()
 
 
-current_job: ContextVar[SlotHolder | None] = ContextVar("current job", default=None)
+current_job: ContextVar[FunctionCall | None] = ContextVar("current job", default=None)
 
 
-def _enclosing_job() -> SlotHolder | None:
+def enclosing_job() -> FunctionCall | None:
     """Return the running job to which the current task belongs, if any.
 
     A plain function may run an event loop of its own. Its tasks inherit `current_job`, but they
@@ -50,7 +77,7 @@ def _enclosing_job() -> SlotHolder | None:
 
 def submission_level() -> Level:
     """Return the nesting level for any job that the current task submits."""
-    job = _enclosing_job()
+    job = enclosing_job()
     if job is None:
         return Level.TOP
     if job.level is Level.LOCKED or held_locks.get():
@@ -61,14 +88,14 @@ def submission_level() -> Level:
 @asynccontextmanager
 async def slot_released() -> AsyncIterator[None]:
     """If the current task belongs to a job, free the job's slot during the block."""
-    job = _enclosing_job()
+    job = enclosing_job()
     if job is None:
         yield
         return
 
-    job.release_slot(holds_lock=bool(held_locks.get()))
+    job.release_slot(bool(held_locks.get()))
     with thread_released():
         try:
             yield
         finally:
-            await job.reacquire_slot(holds_lock=bool(held_locks.get()))  # noqa: ASYNC102 - shields
+            await job.reacquire_slot(job, bool(held_locks.get()))  # noqa: ASYNC102 - shields

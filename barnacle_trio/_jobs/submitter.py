@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -10,12 +11,20 @@ from typing import Any, Protocol
 
 import trio
 
-from barnacle_trio._errors import BarnacleError, ConnectError, ProcessDown, ProcessExit, RemoteError
+from barnacle_trio._errors import (
+    BarnacleError,
+    ConnectError,
+    ProcessDown,
+    ProcessExit,
+    RemoteError,
+    copy_exception,
+)
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio._util.validation import check_count, check_seconds
+from barnacle_trio.distribution._connections.peers import ConnectionManager
 from barnacle_trio.distribution._processes.groups import Scope
 from barnacle_trio.distribution._processes.inbox import NORMAL, Down, NodeLeft
 from barnacle_trio.distribution._processes.router import Processes
@@ -29,8 +38,7 @@ from .endpoint import Endpoint
 from .job import Job
 from .pending import Fit, JobOwner, PendingJob, ReceivedGrant, RetryPolicy, WorkerLink
 from .protocol import BacklogReport, Level
-from .routing import Prober
-from .slots import slot_released
+from .slots import enclosing_job, slot_released
 from .timers import Timers
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -42,8 +50,6 @@ MAX_GRANT_NUMBER_BITS = 64
 MAX_DISCOVERY_WAIT = 0.05
 
 _NO_LIMITS = Limits(max_bytes=2**40, max_elements=2**40)
-_NO_METADATA: dict[Atom, Any] = {}
-_RETRY_METADATA = {protocol.ALONE: True}
 
 
 def retry_policy(timeout: float, retries: int) -> RetryPolicy:
@@ -108,7 +114,7 @@ class Submitter:
         processes: Processes,
         scope: Scope,
         call: Callable[[Pid, Any], Awaitable[Any]],
-        prober: Prober,
+        prober: ConnectionManager,
         nursery: trio.Nursery,
         node: str | None = None,
         on_no_worker: Callable[[], Exception | None] | None = None,
@@ -127,6 +133,7 @@ class Submitter:
         self._queue_group = protocol.queue_group(name)
         self._processes = processes
         self._scope = scope
+        self._prober = prober
         self._call = call
         self._has_stand_ins = plain_workers is not None
         if plain_workers is not None:
@@ -165,9 +172,18 @@ class Submitter:
         """The number of jobs that are waiting to be sent to a worker."""
         return self._dispatcher.backlog.length
 
+    @property
+    def slots(self) -> int:
+        """The number of jobs that fill the slots and batches of all workers."""
+        return self._dispatcher.roster.slots
+
     def backlog_report(self) -> BacklogReport:
         """Describe the waiting jobs."""
         return self._dispatcher.backlog.report(trio.current_time())
+
+    def report_now(self) -> None:
+        """Tell the workers what they do not know yet about waiting and abandoned jobs."""
+        self._dispatcher.report_backlog(trio.current_time())
 
     async def run(self, argument: Any, policy: RetryPolicy) -> Job:
         """Run one job."""
@@ -198,7 +214,9 @@ class Submitter:
         payload = protocol.encode_payload(argument, self._limits)
         job = PendingJob(owner, lane, argument, payload, policy)
         if self._level is not Level.TOP:
-            job.parent = current_backpressure.get()
+            job.backpressure = current_backpressure.get()
+            if self._declaration is not None:
+                job.parent = enclosing_job()
         return job
 
     def add(self, job: PendingJob) -> None:
@@ -218,6 +236,11 @@ class Submitter:
         """Fail a job with ``error`` as soon as it is certain that the job has never started."""
         self._dispatcher.shed(job, error)
         self._endpoint.wake()
+
+    def shed_waiting(self, error: Exception) -> None:
+        """Like `shed`, for all jobs that are waiting. Each gets a copy of ``error``."""
+        for job in list(self._dispatcher.backlog):
+            self.shed(job, copy_exception(error))
 
     def cancel(self, job: PendingJob) -> None:
         """Cancel a job, whether it is still queued or already running."""
@@ -304,7 +327,7 @@ class Submitter:
 
     def _on_job_end(self, job: PendingJob, was_waiting: bool) -> None:
         if self._on_wait is not None:
-            until = trio.current_time() if was_waiting else job.sent_at
+            until = trio.current_time() if was_waiting or not job.attempt else job.sent_at
             self._on_wait(job.queued_at, until, was_waiting)
 
     def _update_counters(self) -> None:
@@ -406,7 +429,10 @@ class Submitter:
 
     def _end_session(self, worker: WorkerLink, reason: Any) -> None:
         self.forget_worker(worker)
-        self._dispatcher.worker_down(worker, reason, trio.current_time())
+        was_closed_by_us = self._prober.was_closed_by_us(worker.node)
+        self._dispatcher.worker_down(
+            worker, reason, trio.current_time(), was_closed_by_us=was_closed_by_us
+        )
 
     # -- the dispatcher's output ------------------------------------------------------------------
 
@@ -428,7 +454,7 @@ class Submitter:
                 (
                     job.attempt,
                     protocol.pack_payload(job.payload, may_split=worker.accepts_split),
-                    _RETRY_METADATA if job.is_retry else _NO_METADATA,
+                    _metadata(job),
                 )
                 for job in jobs
             ]
@@ -474,6 +500,7 @@ class Submitter:
             protocol.LEVEL: int(self._level),
             protocol.MAX_BYTES: self._limits.max_bytes,
             protocol.SPLIT: True,
+            protocol.TIME_LEFT: protocol.INFINITY,  # Jobs that have a deadline state their own.
         }
         if self._declaration is not None:
             options[protocol.DECLARATION] = self._declaration.term
@@ -525,3 +552,12 @@ class Submitter:
         self._dispatcher.failed(
             worker, attempt, RemoteError("error", reason, node=worker.node), now
         )
+
+
+def _metadata(job: PendingJob) -> dict[Atom, Any]:
+    metadata: dict[Atom, Any] = {}
+    if job.is_retry:
+        metadata[protocol.ALONE] = True
+    if (deadline := job.effective_deadline()) < math.inf:
+        metadata[protocol.TIME_LEFT] = protocol.milliseconds(deadline - trio.current_time())
+    return metadata

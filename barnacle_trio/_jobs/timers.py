@@ -1,4 +1,4 @@
-"""Timers that need no task, for the timeouts of calls."""
+"""Timers that need no task."""
 
 from __future__ import annotations
 
@@ -12,35 +12,44 @@ MAX_EXTRA_CANCELLED = 100
 
 
 class Timers:
-    """Functions that are to be called at given times. The owner reads the clock and sleeps."""
+    """Functions that are to be called at given times. The owner reads the clock and sleeps.
+
+    Attributes:
+      next_deadline: when to call `run_expired`. No timer expires earlier.
+    """
 
     def __init__(self) -> None:
+        self.next_deadline = math.inf
         self._functions: dict[int, Callable[[], object]] = {}
         self._heap: list[tuple[float, int]] = []  # Cancelled timers are removed lazily.
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(1)
 
     def add(self, deadline: float, function: Callable[[], object]) -> int:
-        """Start a timer, and return its number."""
+        """Start a timer, and return its number, which is never 0."""
         if len(self._heap) > 2 * len(self._functions) + MAX_EXTRA_CANCELLED:
             self._heap = sorted(entry for entry in self._heap if entry[1] in self._functions)
 
         number = next(self._numbers)
         self._functions[number] = function
         heapq.heappush(self._heap, (deadline, number))
+        if deadline < self.next_deadline:
+            self.next_deadline = deadline
         return number
 
-    def cancel(self, number: int) -> None:
-        """Stop a timer, unless it has expired."""
-        self._functions.pop(number, None)
+    def cancel(self, number: int) -> bool:
+        """Stop a timer, and return whether it was running."""
+        return self._functions.pop(number, None) is not None
 
     def run_expired(self, now: float) -> float:
         """Call the functions whose time has come. Return when to call this again."""
         while self._heap:
             deadline, number = self._heap[0]
             if deadline > now and number in self._functions:
-                return deadline
+                break
 
             heapq.heappop(self._heap)
             if function := self._functions.pop(number, None):
                 function()
-        return math.inf
+
+        self.next_deadline = self._heap[0][0] if self._heap else math.inf
+        return self.next_deadline

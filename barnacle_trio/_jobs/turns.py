@@ -10,17 +10,16 @@ import trio
 from barnacle_trio._execution.executor import CallSpec, Executor
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.pickling import PickledFailure
-from barnacle_trio._execution.running import RunningCall, RunningCalls, current_call
+from barnacle_trio._execution.running import RunningCall, RunningCalls
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio._util.task_context import detach_decimal_context, held_locks
 from barnacle_trio.etf import Limits
-from .protocol import Level, Payload, encode_payload
+from .protocol import Payload, encode_payload
 from .queue_items import JobRequest, Turn
 from .scheduler import Scheduler
-from .slots import current_job
+from .slots import FunctionCall
 
 
-class TurnListener(Protocol):
+class TurnOutput(Protocol):
     """The methods of the worker that a `RunningTurn` calls to report its progress."""
 
     def count_running(self, change: int) -> None:
@@ -46,7 +45,11 @@ def encode_batch(results: Any, limits: Limits) -> list[Payload | Failure]:
             "with batch=, the function must return a list with a result for each argument, "
             f"got {safe_repr(results)}"
         )
-    return [_encode_item(result, limits) for result in results]
+
+    # An exception that several jobs share becomes one failure, so that it is logged once.
+    distinct = {id(result): result for result in results}
+    encoded = {key: _encode_item(result, limits) for key, result in distinct.items()}
+    return [encoded[id(result)] for result in results]
 
 
 def _encode_item(result: Any, limits: Limits) -> Payload | Failure:
@@ -60,38 +63,6 @@ def _encode_item(result: Any, limits: Limits) -> Payload | Failure:
         return Failure.capture(error)
 
 
-class _FunctionCall(RunningCall):
-    """One call of the job function: a single job, or a batch."""
-
-    __slots__ = ("_turn", "is_over", "requests")
-
-    def __init__(self, name: str, turn: RunningTurn, requests: list[JobRequest]) -> None:
-        super().__init__(name)
-        self._turn = turn
-        self.requests = requests
-        self.is_over = False
-
-    @property
-    def level(self) -> Level:
-        return self.requests[0].lane.level
-
-    @property
-    def is_cancelled(self) -> bool:
-        return all(request.is_cancelled for request in self.requests)
-
-    def enter_context(self) -> None:
-        current_job.set(self)
-        current_call.set(self)
-        held_locks.set(set())
-        detach_decimal_context()
-
-    def release_slot(self, *, holds_lock: bool) -> None:
-        self._turn.release_slot(holds_lock=holds_lock)
-
-    async def reacquire_slot(self, *, holds_lock: bool) -> None:
-        await self._turn.reacquire_slot(self, holds_lock=holds_lock)
-
-
 class RunningTurn:
     """Calls the job function for the jobs of a `Turn`, and reports the results to the worker."""
 
@@ -101,7 +72,7 @@ class RunningTurn:
         *,
         name: str,
         running: RunningCalls,
-        listener: TurnListener,
+        output: TurnOutput,
         scheduler: Scheduler,
         executor: Executor,
         context: Context,
@@ -109,7 +80,7 @@ class RunningTurn:
     ) -> None:
         self._turn = turn
         self._running = running
-        self._listener = listener
+        self._output = output
         self._scheduler = scheduler
         self._function_takes_batches = is_batched
 
@@ -120,10 +91,11 @@ class RunningTurn:
         self._nested_waits = 0
         self._slot_returned: trio.Event | None = None  # Exists while tasks wait for the slot.
 
-        self._calls: list[_FunctionCall] = []
+        self._calls: list[FunctionCall] = []
         specs: list[CallSpec] = []
+        release, reacquire = self._release_slot, self._reacquire_slot
         for group in _group(turn.requests, is_batched):
-            call = _FunctionCall(name, self, group)
+            call = FunctionCall(name, group, release, reacquire)
             call_context = context.copy()
             call_context.run(call.enter_context)
             argument = [request.argument for request in group] if is_batched else group[0].argument
@@ -131,9 +103,13 @@ class RunningTurn:
             specs.append(((argument,), call_context))
 
         running.add(self._calls[0], turn.started_at)
-        listener.count_running(len(self._calls[0].requests))
+        output.count_running(len(self._calls[0].requests))
         self._submission = executor.submit_serial(specs, self._on_done)
         self._submission.on_wait = self._on_wait
+
+    def location(self) -> str:
+        """Return the line of user code at which the running job is."""
+        return self._calls[self._completed].location() or "an unknown line"
 
     def cancel(self, request: JobRequest) -> None:
         """Cancel the function call that runs a job, if all jobs of that call are cancelled."""
@@ -150,11 +126,11 @@ class RunningTurn:
 
         kept_call_count = self._submission.withdraw()
         self._turn.has_given_back |= kept_call_count < len(self._calls)
-        self._listener.refuse(
+        self._output.refuse(
             [request for call in self._calls[kept_call_count:] for request in call.requests]
         )
         del self._calls[kept_call_count:]
-        self._listener.wake()
+        self._output.wake()
 
     def _on_wait(self) -> None:
         self._scheduler.record_wait(self._turn)
@@ -170,20 +146,20 @@ class RunningTurn:
 
         if self._function_takes_batches:
             for request, item in zip(call.requests, _split(result, call), strict=True):
-                self._listener.job_ended(request, item, call, now)
+                self._output.job_ended(request, item, call, now)
         else:
-            self._listener.job_ended(call.requests[0], result, call, now)
+            self._output.job_ended(call.requests[0], result, call, now)
 
         if self._completed == len(self._calls):
-            self._listener.count_running(-len(call.requests))
+            self._output.count_running(-len(call.requests))
             self._end(now)
             return
 
         next_call = self._calls[self._completed]
         self._running.add(next_call, now)
         if not self._defers_results:
-            self._listener.count_running(len(next_call.requests) - len(call.requests))
-            self._listener.wake()
+            self._output.count_running(len(next_call.requests) - len(call.requests))
+            self._output.wake()
 
     def _end(self, now: float) -> None:
         self.resume()
@@ -197,26 +173,26 @@ class RunningTurn:
         self._turn.requests.clear()
         del self._submission
 
-        self._listener.turn_ended(self._turn, self._completed, now)
+        self._output.turn_ended(self._turn, self._completed, now)
 
     # -- nested jobs ------------------------------------------------------------------------------
 
-    def release_slot(self, *, holds_lock: bool) -> None:
+    def _release_slot(self, holds_lock: bool) -> None:
         """Free the running job's slot while one of its tasks waits for jobs that it submitted."""
         self._nested_waits += 1
         self.shorten()
-        self._scheduler.suspend(self._turn, holds_lock=holds_lock)
+        self._scheduler.suspend(self._turn, trio.current_time(), holds_lock=holds_lock)
         self.resume()  # A job has no slot while any of its tasks waits for jobs.
-        self._listener.wake()
+        self._output.wake()
 
-    async def reacquire_slot(self, call: _FunctionCall, *, holds_lock: bool) -> None:
+    async def _reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None:
         """Wait until the job has a slot again, unless another of its tasks awaits nested jobs."""
         self._nested_waits -= 1
         if self._nested_waits or not self._calls:
             return
 
-        self._scheduler.resume(self._turn, holds_lock=holds_lock)
-        self._listener.wake()
+        self._scheduler.resume(self._turn, trio.current_time(), holds_lock=holds_lock)
+        self._output.wake()
 
         # The wait is shielded, because a job can catch a timeout around its nested job and go on.
         if self._turn.is_suspended and not call.is_cancelled and not call.is_over:
@@ -225,7 +201,7 @@ class RunningTurn:
                 await self._slot_returned.wait()
 
     def resume(self) -> None:
-        """Continue the tasks that wait in `reacquire_slot`."""
+        """Continue the tasks that wait in `_reacquire_slot`."""
         if self._slot_returned is not None:
             self._slot_returned.set()
             self._slot_returned = None
@@ -241,7 +217,7 @@ def _group(requests: list[JobRequest], is_batched: bool) -> list[list[JobRequest
     return [batch, *singles] if batch else singles
 
 
-def _split(result: Any, call: _FunctionCall) -> list[Any]:
+def _split(result: Any, call: FunctionCall) -> list[Any]:
     """Convert the outcome of a batch call into one result for each of its jobs.
 
     If the call failed, was cancelled, or returned a list of the wrong length, all jobs get the same

@@ -6,19 +6,20 @@ import logging
 from collections.abc import Callable, Iterable
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import trio
 
 from barnacle_trio._errors import ConfigurationError, ProcessExit, printable
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_executor import ThreadExecutor
 from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT, DedicatedThread
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import callable_problem
-from barnacle_trio._util.logs import CrashDeduplicator, RateLimitedLogger
+from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.task_context import is_serving_peer
 from barnacle_trio._util.validation import check_count
 from barnacle_trio.distribution._processes.groups import Groups
@@ -38,6 +39,9 @@ from .scheduler import Scheduler
 from .sessions import ServedDeclaration, Sessions, SubmitterSession
 from .turns import RunningTurn, encode_batch
 
+if TYPE_CHECKING:
+    import asyncio
+
 logger = logging.getLogger("barnacle_trio.messages")
 
 # A job in a thread keeps the thread while it waits for nested jobs, which may need threads too.
@@ -45,6 +49,8 @@ logger = logging.getLogger("barnacle_trio.messages")
 MAX_SUSPENDED_THREADS = HARD_THREAD_LIMIT // 4
 # Seconds between an exit signal and the start of the next process.
 RESTART_DELAY = 0.1
+# Seconds without progress after which a call that waits to get its slot back is reported.
+DEADLOCK_WARNING_DELAY = 10.0
 # A worker joins its groups once for each slot, as long as that leaves room in the node's table of
 # memberships. It takes at most half of what is left of this number, and always joins once.
 MAX_SLOT_MEMBERSHIPS = MAX_MEMBERSHIPS // 2
@@ -76,6 +82,7 @@ class WorkerOptions(NamedTuple):
     takes_plain_calls: bool = True  # Whether it joins the group that gen_server callers use.
     declaration: ServedDeclaration | None = None  # Only a remote function has one.
     observer: WorkerObserver | None = None
+    loop: asyncio.AbstractEventLoop | None = None  # See `Executors.create`.
 
 
 def worker_options(
@@ -167,7 +174,10 @@ class JobWorker:
 
         encode_result = encode_batch if options.batch > 1 else protocol.encode_payload
         self._executor = executors.create(
-            options.function, encode=partial(encode_result, limits=self._limits), thread=thread
+            options.function,
+            encode=partial(encode_result, limits=self._limits),
+            thread=thread,
+            loop=options.loop,
         )
         self._running_calls = executors.running
         self._context = copy_context()
@@ -175,7 +185,7 @@ class JobWorker:
         backpressure = Backpressure(self.wake)
         is_remote_function = options.declaration is not None
         self._context.run(current_backpressure.set, backpressure if is_remote_function else None)
-        self._failure_kinds = CrashDeduplicator()
+        self._failures = FailureLog(options.name, "job", is_remote_function=is_remote_function)
 
         uses_threads = isinstance(self._executor, ThreadExecutor)
         self._scheduler = Scheduler(
@@ -191,6 +201,8 @@ class JobWorker:
         self._is_stepping = False
         self._is_stopped = False
         self._is_draining = False
+        self._logged_deadlock_at: float | None = None  # The last progress before it.
+        self._deadlock_log = RateLimitedLogger(logger)
         self._turn_waiters = trio.lowlevel.ParkingLot()
 
         self._endpoint = Endpoint(processes, nursery, options.name)
@@ -217,6 +229,23 @@ class JobWorker:
     @property
     def sessions(self) -> Iterable[SubmitterSession]:
         return self._sessions
+
+    @property
+    def deadlock(self) -> str | None:
+        """The description of a likely deadlock, if a call waits in vain to get its slot back."""
+        waiting = self._scheduler.resuming.choose()
+        holder = next((turn for turn in self._turns if not turn.is_suspended), None)
+        is_stalled = trio.current_time() >= self._scheduler.last_progress + DEADLOCK_WARNING_DELAY
+        if waiting is None or holder is None or not is_stalled:
+            return None
+
+        return (
+            f"a call in {self._turns[waiting].location()} has waited at least "
+            f"{DEADLOCK_WARNING_DELAY:.0f} s for a slot after its nested call, and a call in "
+            f"{self._turns[holder].location()} has that slot. If the second waits for a lock or a "
+            "connection that the first holds, they are deadlocked: release it before the nested "
+            "call, or raise max_concurrent"
+        )
 
     async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
         """Serve until the process ends. Then cancel the running jobs, and wait for them."""
@@ -297,9 +326,19 @@ class JobWorker:
 
             self._sessions.send_results()
             self._endpoint.set_deadline(self._scheduler.schedule(now))
+            if self._scheduler.resuming.length:
+                self._watch_for_deadlock(now)
             self._work.progressed()
         finally:
             self._is_stepping = False
+
+    def _watch_for_deadlock(self, now: float) -> None:
+        since = self._scheduler.last_progress
+        if now < since + DEADLOCK_WARNING_DELAY:
+            self._endpoint.set_deadline(since + DEADLOCK_WARNING_DELAY)
+        elif since != self._logged_deadlock_at and (description := self.deadlock):
+            self._logged_deadlock_at = since
+            self._deadlock_log.warning("[%s] %s", printable(self.name), description)
 
     def _handle_message(self, message: Any, now: float) -> None:
         opened = protocol.open_envelope(message)
@@ -311,11 +350,20 @@ class JobWorker:
             self._plain_calls.handle_message(message, now)
 
     def _cancel(self, request: JobRequest) -> None:
-        if self._options.observer is not None and not request.is_cancelled:
-            self._options.observer.job_cancelled()
+        if not request.is_cancelled:
+            self._record_cancellation(request)
         self._scheduler.cancel(request)
         if request.turn in self._turns:
             self._turns[request.turn].cancel(request)
+
+    def _record_cancellation(self, request: JobRequest) -> None:
+        if self._options.observer is not None:
+            self._options.observer.job_cancelled()
+
+        # Without a stated deadline, any cancellation may be a timeout.
+        now = trio.current_time()
+        if request.turn in self._turns and (request.deadline is None or request.deadline <= now):
+            self._scheduler.record_timeout(request.turn, now)
 
     def _state(self) -> dict[Atom, int]:
         return {Atom("calls"): self._running_jobs, Atom("waiting"): self._scheduler.queued_requests}
@@ -346,7 +394,7 @@ class JobWorker:
             turn,
             name=self._options.name,
             running=self._running_calls,
-            listener=self,
+            output=self,
             scheduler=self._scheduler,
             executor=self._executor,
             context=self._context,
@@ -376,14 +424,14 @@ class JobWorker:
         else:
             # An exception that a remote function lists in ``raises`` is an expected outcome.
             is_ok = type(result) is Failure and result.raised is not None
-            status, payload = self._describe_failure(request, result)
+            status, payload = self._describe_failure(result)
 
         self._processes.jobs[self._options.name, "done" if is_ok else "failed"] += 1
+        # The end of a stream's reader can stop the call before its job is cancelled.
+        was_stopped = call.cancelled_at is not None and not request.is_cancelled
+        if was_stopped:
+            self._record_cancellation(request)
         if (observer := self._options.observer) is not None:
-            # The end of a stream's reader can stop the call before its job is cancelled.
-            was_stopped = call.cancelled_at is not None and not request.is_cancelled
-            if was_stopped:
-                observer.job_cancelled()
             is_cancelled = request.is_cancelled or was_stopped
             observer.job_ended(call.started_at, now, is_cancelled=is_cancelled, is_ok=is_ok)
 
@@ -401,18 +449,17 @@ class JobWorker:
         else:
             self._step()
 
-    def _describe_failure(self, request: JobRequest, failure: Any) -> tuple[Atom, bytes]:
+    def _describe_failure(self, failure: Any) -> tuple[Atom, bytes]:
         """Return the status and the encoded reason to report for a failed or cancelled job."""
         if type(failure) is not Failure:
             return LOST, encode(NOCONNECTION)
 
         # Jobs lose their locks when this node leaves. Another node can run such a job again.
         error = failure.exception
-        if isinstance(error, trio.ClosedResourceError) and self._work.refuses(request.lane.node):
+        if isinstance(error, trio.ClosedResourceError) and self._work.refusing:
             return LOST, encode(NOCONNECTION)
 
-        if error is not None and failure.raised is None and self._failure_kinds.is_new(error):
-            logger.warning("[%s] a job failed", printable(self._options.name), exc_info=error)
+        self._failures.report(failure)
 
         # A gen_server caller would mistake the reason ``busy`` for a refusal, and run the job
         # again.

@@ -1,8 +1,10 @@
 """More calls than the workers can run: who gets the slots, load shedding, and backpressure."""
 
 import gc
+import itertools
 import math
 import random
+import re
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -14,6 +16,8 @@ import trio
 
 from barnacle_trio import JobTimeoutError, Overloaded, ProcessDown, current_node, remote
 from barnacle_trio._jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALLS
+from barnacle_trio._jobs.scheduler import OVERLOAD_RUN_TIMES
+from barnacle_trio._jobs.worker import DEADLOCK_WARNING_DELAY
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
 from tests.remote.test_versions import open_versions
@@ -84,7 +88,7 @@ async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock,
 
 
 async def submit_in_order(caller, work, timeouts):
-    """Queue one call for each timeout, behind a call that teaches the worker a run time of 1 s."""
+    """Queue one call for each timeout, behind a call that takes 1 s."""
 
     async def call(label, timeout):
         with suppress(TimeoutError):
@@ -96,11 +100,25 @@ async def submit_in_order(caller, work, timeouts):
             await trio.sleep(0.01)
 
 
-async def test_only_calls_that_are_short_of_time_are_passed_over(autojump_clock, work, started):
-    timeouts = {"a": 2, "b": math.inf, "c": 2.5, "d": 60, "e": math.inf, "f": 1.5}
+@pytest.mark.parametrize(
+    ("timeout", "cancel_after", "pause", "order"),
+    [
+        pytest.param(math.inf, math.inf, 1, "abcde", id="success"),
+        pytest.param(9, 0.5, 1, "abcde", id="cancellation"),
+        pytest.param(0.5, math.inf, 1, "dcabe", id="timeout"),
+        pytest.param(0.5, math.inf, OVERLOAD_RUN_TIMES, "abcde", id="timeout long ago"),
+    ],
+)
+async def test_calls_give_way_to_fresher_ones_only_after_a_timeout(
+    autojump_clock, work, started, timeout, cancel_after, pause, order
+):
     async with open_cluster(work) as (caller, _):
+        with suppress(TimeoutError), trio.move_on_after(cancel_after):
+            await caller.run(work.options(timeout=timeout), "earlier", 1)
+        await trio.sleep(pause)
+        timeouts = {"a": 2, "b": math.inf, "c": 2.5, "d": 60, "e": math.inf}
         await submit_in_order(caller, work, timeouts)
-    assert started == ["first", "b", "d", "e", "c", "a", "f"]
+    assert started == ["earlier", "first", *order]
 
 
 async def test_run_many_keeps_its_order(autojump_clock, work, started):
@@ -279,6 +297,111 @@ async def test_paused_function_admits_one_call_a_second(autojump_clock, work):
 
 async def test_calls_without_any_worker_cause_no_backpressure(autojump_clock, work):
     assert max(await run_nested(work, 50, seconds=0, until=0.5, model_serves=False)) == 50
+
+
+async def test_nested_calls_have_the_deadline_of_their_caller(autojump_clock, work, started):
+    async def call_work(label):
+        return await current_node().run(work, label, 1)
+
+    async def call(label, timeout):
+        with suppress(TimeoutError):
+            await caller.run(outer.options(timeout=timeout), label)
+
+    async with open_cluster(outer.implement(call_work), work) as (caller, _):
+        await call(0, 0.5)  # The worker is now overloaded.
+        await trio.sleep(1)
+        async with trio.open_nursery() as nursery:
+            for label, timeout in [(1, 9), (2, 1.5), (3, 9)]:
+                nursery.start_soon(call, label, timeout)
+                await trio.sleep(0.01)
+    assert started == [0, 1, 3]
+
+
+async def test_nested_call_that_outlives_its_caller_does_not_starve(autojump_clock, work, started):
+    async def clean_up(label):
+        with trio.CancelScope(shield=True):
+            await current_node().run(work, "clean-up")
+
+    async def call(function):
+        with suppress(TimeoutError):
+            await caller.run(function, 0)
+
+    async with (
+        open_cluster(outer.implement(clean_up), work) as (caller, _),
+        trio.open_nursery() as nursery,
+    ):
+        for number in range(90):
+            nursery.start_soon(call, work.options(timeout=5 * RUN_TIME))
+            if number == 40:
+                nursery.start_soon(call, outer.options(timeout=RUN_TIME / 10))
+            await trio.sleep(RUN_TIME / 3)
+        started_under_overload = started.copy()
+        await trio.sleep(1)
+    assert "clean-up" in started_under_overload
+
+
+async def test_pool_around_a_nested_call_does_not_deadlock(autojump_clock, work):
+    pool = trio.Semaphore(2)
+    running = []
+
+    @remote(max_concurrent=5)
+    async def order(label: int) -> int:
+        running.append(1)
+        await trio.sleep(2 * MAX_PAUSE_SECONDS if label < 5 else 0)
+        async with pool:
+            running.append(-1)
+            await current_node().run(work, label)
+            running.append(1)
+        running.append(-1)
+        return label
+
+    async with open_cluster(order, work) as (caller, _):
+        with trio.fail_after(DEADLOCK_WARNING_DELAY):
+            async with caller.run_many(order, range(20)) as done:
+                assert sorted([job.result async for job in done]) == list(range(20))
+    assert max(itertools.accumulate(running)) == 5
+
+
+async def test_slot_for_resuming_calls_is_kept_for_a_second(autojump_clock, work):
+    is_open = trio.Event()
+
+    async def gate(label):
+        if label == 0:
+            await current_node().run(work, label, 60)
+        elif label == 1:
+            await is_open.wait()
+        is_open.set()
+        return label
+
+    async with (
+        open_cluster(outer.implement(gate), work) as (caller, _),
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(caller.run, outer, 1)
+        nursery.start_soon(caller.run, outer, 0)
+        await trio.sleep(0.01)
+        start = trio.current_time()
+        await caller.run(outer, 2)
+        assert trio.current_time() - start == pytest.approx(MAX_PAUSE_SECONDS, abs=0.02)
+
+
+async def test_deadlock_for_the_only_slot_is_logged_once(autojump_clock, work, caplog):
+    lock = trio.Lock()
+
+    @remote(max_concurrent=1)
+    async def order(label: int) -> int | str:
+        async with lock:
+            return await current_node().run(work, label)
+
+    async with open_cluster(order, work) as (caller, _):
+        with trio.move_on_after(3.5 * DEADLOCK_WARNING_DELAY):
+            async with caller.run_many(order, range(2)) as done:
+                await anext(done)
+
+    (message,) = [message for message in caplog.messages if "deadlocked" in message]
+    waiting_line, holding_line = map(int, re.findall(r"test_overload.py:(\d+)", message))
+    assert waiting_line == holding_line + 1
+    assert "raise max_concurrent" in message
 
 
 async def test_drain_of_a_function_with_slower_nested_calls_loses_none(autojump_clock, work):
