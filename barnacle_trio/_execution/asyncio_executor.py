@@ -13,10 +13,11 @@ from typing import Any, TypeVar
 
 import trio
 
-from barnacle_trio._util.user_code import Contained, log_cleanup_error
+from barnacle_trio._util.user_code import Contained
 from .containment import call_contained
 from .executor import CANCELLED, CallSpec, Encoder, Executor, Submission
 from .failure import Failure
+from .failure_log import report_cleanup_failure
 from .item_buffer import ItemBuffer
 from .running import track_coroutine
 from .shared_tasks import SharedTasks
@@ -218,7 +219,7 @@ async def open_asyncio_task(
 
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            log_cleanup_error(name, error)
+            report_cleanup_failure(name, Failure.capture(error))
         raise
 
 

@@ -13,8 +13,8 @@ from barnacle_trio._util import trio_internals
 from barnacle_trio._util.asyncio_advice import add_asyncio_advice
 from barnacle_trio._util.interrupts import is_raised_by_trio
 from barnacle_trio._util.trio_internals import pending_errors, scope_marker, scopes_entered_since
-from barnacle_trio._util.user_code import log_cleanup_error
 from .failure import Failure
+from .failure_log import report_cleanup_failure
 
 
 @trio.lowlevel.disable_ki_protection  # Ctrl-C must be able to stop a function that computes.
@@ -97,7 +97,7 @@ def _to_failure(name: str, error: BaseException, task_error: BaseException | Non
         caller_is_cancelled = trio.current_effective_deadline() == -math.inf
         if caller_is_cancelled and cancelled is not None:
             if other_errors is not None:
-                log_cleanup_error(name, other_errors)
+                report_cleanup_failure(name, Failure.capture(other_errors))
             raise cancelled from None
 
         # No scope would catch this cancellation. It would silently end all tasks around the call.

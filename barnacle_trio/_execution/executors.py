@@ -97,11 +97,6 @@ class Executors:
         return ThreadExecutor(function, name, self._tasks, encode_early, self.threads, thread)
 
 
-def register_wrapper(wrapper: Any, function: Any, executor_class: partial[Any]) -> None:
-    """Mark ``wrapper`` as a stand-in for ``function``."""
-    setattr(wrapper, IN_ASYNCIO_ATTRIBUTE, (wrapper, function, executor_class.args[0]))
-
-
 def unwrap_in_asyncio(function: Any) -> tuple[Any, asyncio.AbstractEventLoop | None]:
     """Undo `aio.in_asyncio`: return the function, and its loop if it had that wrapper."""
     if type(function) is partial:

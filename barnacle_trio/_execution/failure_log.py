@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import logging
-from contextvars import copy_context
+from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
 import trio
 
 from barnacle_trio._errors import printable
 from barnacle_trio._util.logs import LogLimiter, error_kind
-from barnacle_trio._util.user_code import escape_traceback
+from barnacle_trio._util.user_code import escape_traceback, log_cleanup_error
 from .failure import Failure, take_context
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -41,13 +41,16 @@ class FailureLog:
         self._context = copy_context()  # For what belongs to no call.
         self._has_timer = False
 
-    def report(self, failure: Failure) -> None:
-        """Log a failure, unless it is listed in ``raises``. This takes its exception."""
+    def report(self, failure: Failure, context: Context | None = None) -> None:
+        """Log a failure, unless it is listed in ``raises``. This takes its exception.
+
+        ``context`` is used if none is attached to the exception.
+        """
         error = failure.take_exception()
         if error is None:  # Several calls of a batch share this failure.
             return
 
-        context = take_context(error, self._context)
+        context = take_context(error, context or self._context)
         if failure.raised is not None:
             return
 
@@ -75,3 +78,16 @@ class FailureLog:
                     self._unit,
                     "various errors" if kind is None else printable(kind[0]),
                 )
+
+
+# Set in the calls of a remote function.
+cleanup_log: ContextVar[FailureLog | None] = ContextVar("cleanup log", default=None)
+
+
+def report_cleanup_failure(name: str, failure: Failure) -> None:
+    """Log a failure that is not a call's result, because the call ends with its cancellation."""
+    log = cleanup_log.get()
+    if log is None:
+        log_cleanup_error(name, failure.as_exception())
+    else:
+        log.report(failure, copy_context())

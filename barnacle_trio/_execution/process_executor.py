@@ -16,11 +16,12 @@ from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._platform.processes import usable_cores
 from barnacle_trio._util.callables import function_name, signature_of
-from barnacle_trio._util.user_code import Contained, log_cleanup_error
+from barnacle_trio._util.user_code import Contained
 from . import worker_main
 from .containment import call_contained
 from .executor import CallSpec, Encoder, Executor, Submission
 from .failure import Failure
+from .failure_log import report_cleanup_failure
 from .item_buffer import ItemBuffer
 from .limit import CapacityLimit
 from .pickling import dumps
@@ -237,7 +238,7 @@ class _WorkerStream:
                 self._worker.lifetime.cancel("the generator did not stop")
 
             if failure is not None and self._buffer.is_closed:
-                log_cleanup_error(name, failure.as_exception())
+                report_cleanup_failure(name, failure)
                 failure = None
         return failure
 

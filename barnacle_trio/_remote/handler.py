@@ -35,8 +35,7 @@ from .function import (
     is_wrapper,
     serve_options_of,
 )
-from .invocation import Around, Invoker
-from .invocation import Handler as Handler
+from .invocation import Around, Handler, Invoker
 from .signature import returns_async_iterator, yields
 
 if TYPE_CHECKING:
@@ -47,9 +46,7 @@ logger = logging.getLogger("barnacle_trio.node")
 DEFAULT_ASYNC_CONCURRENCY = 100
 
 _ASYNC_LIBRARIES = frozenset({"asyncio", "trio", "anyio", "uvloop"})
-_LOOP_STARTERS = frozenset({"run", "Runner", "from_thread"})  # What these libraries call them.
-
-Adapter = Callable[[Handler], Handler]
+_LOOP_STARTERS = ("run", "Runner", "from_thread")  # What these libraries call them.
 
 
 class Served(NamedTuple):
@@ -171,15 +168,18 @@ def _starts_event_loop(wrapper: Callable[..., Any]) -> bool:
     if code is None or "run" not in names:
         return False
 
-    # Other objects have a `run` too, so its owner decides: the operand of the instruction before.
-    operands = [str(instruction.argval) for instruction in dis.get_instructions(code)]
-    owners = {owner for owner, operand in pairwise(operands) if operand in _LOOP_STARTERS}
     values = dict(wrapper.__globals__)
     with suppress(ValueError):  # A variable of the closure has no value yet.
         values |= inspect.getclosurevars(wrapper).nonlocals
 
-    candidates = owners | (names & _LOOP_STARTERS)
-    return any(_library(values.get(name), name) in _ASYNC_LIBRARIES for name in candidates)
+    # Other objects have a `run` too, so its origin decides. The owner of an attribute is the
+    # operand of the instruction before it.
+    origins = (
+        str(current.argval if current.opname in ("LOAD_GLOBAL", "LOAD_DEREF") else before.argval)
+        for before, current in pairwise(dis.get_instructions(code))
+        if current.argval in _LOOP_STARTERS
+    )
+    return any(_library(values.get(name), name) in _ASYNC_LIBRARIES for name in origins)
 
 
 def _library(value: object, default: str) -> str:

@@ -10,6 +10,7 @@ import trio
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._execution.executors import IN_ASYNCIO_ATTRIBUTE
+from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
 from barnacle_trio._execution.thread_pool import DedicatedThread
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import payload_limits
@@ -22,7 +23,7 @@ from .binding import Binder
 from .call import CallJob
 from .caller import Caller
 from .function import CallOptions, Definition, RemoteFunction
-from .handler import Adapter, Served, prepare
+from .handler import Served, prepare
 from .host import Host
 from .invocation import Around
 from .protocol import ERPC_MODULE, STREAM_JOB_PREFIX
@@ -49,7 +50,6 @@ class FunctionServer:
     async def serve(
         self,
         functions: Sequence[RemoteFunction[..., Any]],
-        adapt: Adapter | None = None,
         *,
         loop: asyncio.AbstractEventLoop | None = None,
         around: Around | None = None,
@@ -59,7 +59,6 @@ class FunctionServer:
 
         Args:
           functions: what to serve.
-          adapt: applied to each handler.
           loop: the asyncio loop in which async functions run, instead of Trio.
           around: returns a context manager that encloses each call or stream of a plain function,
             in its thread or worker process. It must be picklable.
@@ -72,8 +71,6 @@ class FunctionServer:
         limits = payload_limits(self._host.processes.signals.limits)
         node = self._host.name
         prepared = [prepare(function, node, limits, loop, around) for function in functions]
-        if adapt is not None:
-            prepared = [served._replace(handler=adapt(served.handler)) for served in prepared]
         for served in prepared:
             if served.loop is not None:
                 mark = (served.handler, served.handler, served.loop)
@@ -102,8 +99,9 @@ class FunctionServer:
     async def _serve_one(  # noqa: ASYNC128 - task_status is forwarded
         self, served: Served, ended: trio.Event, *, task_status: trio.TaskStatus[Pid]
     ) -> None:
+        name = served.definition.wire_name
+        cleanup_log.set(FailureLog(name, "cancelled call", is_remote_function=True))
         if served.definition.signature.is_stream:
-            name = served.definition.wire_name
             with self._host.executors.thread_for(name, served.max_concurrent) as thread:
                 await self._serve_streams(served, thread, task_status)
         else:
