@@ -6,9 +6,10 @@ import anyio
 import pytest
 import trio
 
-from barnacle_trio import RemoteError, aio, run_once
+from barnacle_trio import RemoteError, aio, remote, run_once
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
+from tests.remote.shop import open_cluster
 
 A, B = "a@127.0.0.1", "b@127.0.0.1"
 ADVICE = r"pass aio\.in_asyncio\(function\)"
@@ -116,3 +117,14 @@ async def test_lambda_that_needs_asyncio_is_not_repeated_on_trio(caplog):
 
     assert calls == [1, 1]
     assert "from now on" not in caplog.text
+
+
+@pytest.mark.parametrize("batch", [None, 2])
+@pytest.mark.parametrize("function", [sleeps, has_timeout, has_task_group])
+async def test_remote_function_on_trio_names_the_option(function, batch):
+    @remote
+    def work(argument: int) -> None: ...
+
+    async with open_cluster(work.implement(function, batch=batch)) as (caller, _):
+        with pytest.raises(RemoteError, match="--loop asyncio"):
+            await caller.run(work, 1)

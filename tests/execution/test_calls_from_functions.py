@@ -331,3 +331,23 @@ async def test_exposed_functions_get_more_threads_on_asyncio(way, monkeypatch):
     async with serving() as (caller, worker, _):
         with worker.expose({("m", "descend"): descend}):
             assert await caller.rpc(B, "m", "descend", 4) == 4
+
+
+async def test_plain_function_can_run_its_own_loop_and_nodes():
+    @remote
+    async def inner() -> int:
+        return 42
+
+    async def serve_and_run(function):
+        async with open_memory_nodes(A) as (node,), trio.open_nursery() as nursery:
+            await nursery.start(node.serve, function)
+            results = [await node.run(function) for _ in range(2)]
+            nursery.cancel_scope.cancel()
+        return sum(results)
+
+    @remote
+    def outer() -> int:
+        return trio.run(serve_and_run, inner)
+
+    with trio.fail_after(60):
+        assert await serve_and_run(outer) == 4 * 42

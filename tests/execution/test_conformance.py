@@ -384,6 +384,22 @@ def test_ctrl_c_stops_function(use, place, tmp_path):
     assert started[0].has_stopped()
 
 
+@pytest.mark.parametrize("use", USES)
+def test_ctrl_c_before_the_first_await_ends_the_program(use, tmp_path, monkeypatch):
+    def interrupt(_kind):
+        signal.raise_signal(signal.SIGINT)
+
+    async def main():
+        async with open_service(use, "task", tmp_path) as service:
+            await service.ask("raise", "anything")
+
+    monkeypatch.setattr(scripted, "raise_error", interrupt)
+    with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)) as caught:
+        trio.run(main)
+
+    assert [type(error) for error in leaf_exceptions(caught.value)] == [KeyboardInterrupt]
+
+
 @pytest.mark.parametrize("method", ["serve_process", "serve_jobs", "serve_stream"])
 def test_ctrl_c_raises_no_group(method):
     async def interrupt():

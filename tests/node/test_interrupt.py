@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from barnacle_trio import PeerDown, open_node
+from tests.lab.interrupts import PROGRAMS, interrupts
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import needs_posix
 from tests.support.process import run_program, until
@@ -45,3 +46,10 @@ async def test_interrupt_while_a_message_is_read_ends_with_a_goodbye(direction):
 
     assert changes[-1].reason == "left"
     assert "KeyboardInterrupt" in result.err
+
+
+@pytest.mark.slow
+@needs_posix("SIGINT")
+async def test_busy_workers_and_callers_end_cleanly():
+    trial = await interrupts(count=len(PROGRAMS))
+    assert not trial.missed_goals(), trial.history

@@ -126,13 +126,28 @@ def with_own_loop(function):
     return wrapper
 
 
+def with_runner(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        with asyncio.Runner() as runner:
+            return runner.run(function(*args))
+
+    return wrapper
+
+
 def passing(function):
     return functools.wraps(function)(lambda *args: function(*args))
 
 
 @pytest.mark.parametrize(
     "decorator",
-    [with_asyncio_run, with_imported_run, with_own_loop, lambda f: passing(with_asyncio_run(f))],
+    [
+        with_asyncio_run,
+        with_imported_run,
+        with_own_loop,
+        with_runner,
+        lambda f: passing(with_asyncio_run(f)),
+    ],
 )
 async def test_wrapper_that_runs_an_event_loop_gets_a_thread(decorator):
     @remote
@@ -150,11 +165,15 @@ async def test_other_plain_wrappers_run_in_the_event_loop(autojump_clock):
         await trio.sleep(seconds)
         return seconds
 
+    class Retry:
+        def __init__(self, sleep):
+            self.run = lambda function, *args: function(*args)
+
     @remote
     @functools.wraps(sleep)
     def cached(seconds):
         trio.lowlevel.current_task()  # This fails in a thread.
-        return sleep(seconds) if seconds else 0
+        return Retry(trio.sleep).run(sleep, seconds) if seconds else 0
 
     async with open_cluster(cached) as (caller, _):
         assert await caller.run(cached, 0) == 0

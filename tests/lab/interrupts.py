@@ -1,0 +1,78 @@
+"""Ctrl-C at random moments, for busy workers and callers in real processes."""
+
+import signal
+import sys
+from collections import Counter
+from contextlib import suppress
+from itertools import cycle, islice
+
+import trio
+
+from barnacle_trio import BarnacleError, open_node
+from tests.lab.scenarios import Trial
+from tests.support import busy_program
+from tests.support.beam import COOKIE, unique
+from tests.support.process import WAIT_TIMEOUT, run_program
+
+PROGRAMS = (
+    "worker,trio",
+    "worker,asyncio",
+    "caller,trio",
+    "caller,asyncio",
+    "caller,blocking",
+)
+MAX_BUSY_SECONDS = 0.3
+PROBLEMS = ("hangs", "internal errors of Trio", "other errors or output")
+
+
+async def interrupts(seed=0, *, count=300, only=""):
+    """Send SIGINT to busy workers and callers; ``only=worker,trio`` selects one kind."""
+    trial = Trial("interrupts", seed)
+    problems = Counter()
+    for program in islice(cycle([only] if only else PROGRAMS), count):
+        delay = trial.rng.uniform(0, MAX_BUSY_SECONDS)
+        problem, output = await interrupt(*program.split(","), delay)
+        if problem is not None:
+            problems[problem] += 1
+            trial.history += f"--- {program} after {delay:.3f} s: {problem}\n{output}\n"
+
+    for problem in PROBLEMS:
+        trial.record(problem, problems[problem], 0)
+    return trial
+
+
+async def interrupt(role, loop, delay):
+    """Run one program beside a node in the other role. Return its problem, if any, and output."""
+    async with open_node(unique("peer"), cookie=COOKIE) as peer, trio.open_nursery() as nursery:
+        if role == "worker":
+            for function in (*busy_program.CALLED, *busy_program.STREAMED):
+                nursery.start_soon(use_until_lost, peer, function)
+        else:
+            await nursery.start(peer.serve, *busy_program.SERVED)
+
+        arguments = ("-m", busy_program.__name__, role, loop, unique(role), peer.name)
+        command = (sys.executable, "-X", "faulthandler", *arguments)
+        async with run_program(*command, BARNACLE_COOKIE=COOKIE) as program:
+            await program.line("ready")
+            await trio.sleep(delay)
+            outcome = await end(program)
+        nursery.cancel_scope.cancel()
+    return outcome
+
+
+async def use_until_lost(node, function):
+    with suppress(BarnacleError):
+        await busy_program.use(node, function)
+
+
+async def end(program):
+    try:
+        result = await program.end(signal.SIGINT, WAIT_TIMEOUT)
+    except trio.TooSlowError:
+        return "hangs", (await program.end(signal.SIGABRT)).err  # It prints its stacks.
+
+    if "TrioInternalError" in result.err:
+        return "internal errors of Trio", result.err
+    if result.err or result.out.split() != ["ready", "interrupted"]:
+        return "other errors or output", result.out + result.err
+    return None, ""
