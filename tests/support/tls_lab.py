@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from barnacle_trio import TlsOptions, open_node
+from barnacle_trio.distribution._connections import connection
 from barnacle_trio.epmd import lookup
 from tests.support.beam import COOKIE, unique
 
@@ -88,15 +89,16 @@ class Lab:
         options = {"password": secret, **options}
         return self.write_pem(cert, pem(key, secret.encode()), "encrypted", **options)
 
-    def flags(self, tls, *, versions=(), verify=True, client_cert=True):
+    def flags(self, tls, *, versions=(), verify=True, client_cert=True, renew_keys=True):
         """Return the flags for a BEAM node that uses the same certificate in both roles."""
-        kind = "-".join([Path(tls.cert).stem, *versions, f"{verify:d}{client_cert:d}"])
+        kind = "-".join([Path(tls.cert).stem, *versions, f"{verify:d}{client_cert:d}{renew_keys:d}"])
         optfile = self.folder / f"{kind}.conf"
         cert_options = f'{{certfile, "{tls.cert}"}}, {{keyfile, "{tls.key}"}}'
         common = f'{{cacertfile, "{tls.ca}"}}'
         common += ", {verify, verify_peer}" if verify else ", {verify, verify_none}"
         if versions:
             common += f", {{versions, [{', '.join(f'{version!r}' for version in versions)}]}}"
+        if renew_keys:
             common += "".join(REKEY_OPTIONS[version] for version in versions)
         require_cert = ", {fail_if_no_peer_cert, true}" if verify else ""
         client_options = f"{cert_options}, " if client_cert else ""
@@ -158,6 +160,12 @@ async def open_tls_pair(dialling, dialled, **options):
         open_node(unique("dialled"), cookie=COOKIE, tls=dialled, **options) as other,
     ):
         yield one, other
+
+
+def read_single_bytes(monkeypatch):
+    """Make new connections read one byte at a time, which splits each record at every byte."""
+    monkeypatch.setattr(connection, "RECEIVE_SIZE", 1)
+    monkeypatch.setattr(connection, "MAX_RECEIVE_SIZE", 1)
 
 
 async def port_of(node):

@@ -133,9 +133,13 @@ class SocketWriter:
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
-        self._stream = stream
+        self.stream = stream
         self.lock = threading.Lock()
         self.unsent: bytes | memoryview = b""
+
+    def unsent_size(self) -> int:
+        """Return the number of bytes that `flush` would wait for."""
+        return len(self.unsent)
 
     def write_nowait(self, data: bytes | memoryview = b"", write: Write = write_socket) -> None:
         """Append ``data`` to the buffer, and write as much of the buffer as the socket accepts."""
@@ -143,7 +147,7 @@ class SocketWriter:
             data = b"".join((self.unsent, data)) if data else self.unsent
 
         try:
-            written = write(self._stream.socket.fileno(), data)
+            written = write(self.stream.socket.fileno(), data)
         except BlockingIOError:
             written = 0
         except OSError as error:
@@ -156,14 +160,14 @@ class SocketWriter:
         written = 0
         if not self.unsent and 1 < len(chunks) <= _MAX_CHUNKS:
             with suppress(OSError):  # `write_nowait` handles the error.
-                written = write_socket_chunks(self._stream.socket.fileno(), chunks)
+                written = write_socket_chunks(self.stream.socket.fileno(), chunks)
         if written < sum(map(len, chunks)):
             self.write_nowait(memoryview(b"".join(chunks))[written:])
 
     async def flush(self) -> None:
         """Wait until the socket has accepted the whole buffer."""
         while self.unsent:
-            await self._stream.wait_send_all_might_not_block()
+            await self.stream.wait_send_all_might_not_block()
             with self.lock:
                 self.write_nowait()
         await trio.lowlevel.checkpoint()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ipaddress
 import re
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
@@ -20,15 +20,13 @@ from barnacle_trio._errors import (
 )
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
-from barnacle_trio._platform.sockets import RESET_DISCARDS_DATA, Write
+from barnacle_trio._platform.sockets import RESET_DISCARDS_DATA
 from barnacle_trio._util.callables import as_bool
 from barnacle_trio._util.sockets import is_literal
-from .network import SocketWriter
+from .tls_records import TlsRecords
 
 if TYPE_CHECKING:
     from .tls_options import NameCheck, TlsOptions
-
-_T = TypeVar("_T")
 
 ALERT_TIMEOUT = 1.0  # seconds for sending the TLS alert that explains a failed handshake
 MAX_NAMES_IN_ERROR = 5  # the number of certificate names that an error message lists
@@ -72,11 +70,10 @@ class TlsStream(trio.abc.Stream):
         self._options = options
         self._dialled = dialled
         self._peer_label = "the peer" if dialled is None else str(dialled)
-        self._writer = _RecordWriter(context, stream)
-        self.write_lock = self._writer.lock  # `send_from_thread` holds it.
+        self._context = _RecordingContext(context)
         self._tls = trio.SSLStream(
             stream,
-            cast(ssl.SSLContext, self._writer),
+            cast(ssl.SSLContext, self._context),
             server_side=dialled is None,
             server_hostname=None if dialled is None else _sni_hostname(dialled.host),
             https_compatible=True,  # Erlang may close without a TLS close alert.
@@ -143,23 +140,19 @@ class TlsStream(trio.abc.Stream):
         if not self._received_data:
             await self.do_handshake()
 
-        # The buffer may hold our part of a key renegotiation, which must finish before we encrypt.
-        while self._writer.unsent:
-            await self._writer.flush()
-
         await self._tls.send_all(data)
-        if self._writer.unsent:
-            await self._writer.flush()
 
-    def enable_write_through(self) -> None:
-        """Write TLS records as soon as they are encrypted, which `send_from_thread` requires."""
-        self._writer.write_through = isinstance(self.transport_stream, trio.SocketStream)
+    def detach_records(self) -> TlsRecords:
+        """Return the object that reads and writes from now on. This stream may then only be closed.
 
-    def send_from_thread(self, data: bytes, write: Write, is_open: Callable[[], bool]) -> None:
-        """Send data from another thread if ``is_open()``. See `Writer.tick_from_thread`."""
-        with self._writer.lock:
-            if self._writer.write_through and is_open():
-                self._writer.encrypt_and_write(data, write)
+        The TLS handshake must be complete, including the check of the peer's certificate.
+        """
+        stream = self.transport_stream
+        if not self._handshake_done or not isinstance(stream, trio.SocketStream):
+            raise RuntimeError("expected a socket whose TLS handshake is complete")
+
+        context = self._context
+        return TlsRecords(stream, context.tls, context.incoming, context.outgoing)
 
     async def wait_send_all_might_not_block(self) -> None:
         await self._tls.wait_send_all_might_not_block()
@@ -173,7 +166,7 @@ class TlsStream(trio.abc.Stream):
 
     async def _send_alert(self, error: BarnacleError) -> None:
         """Send the TLS alert that OpenSSL has produced, which `trio.SSLStream` does not send."""
-        alert = self._writer.outgoing.read()
+        alert = self._context.outgoing.read()
         if not alert and self._dialled is None and isinstance(error, RemoteProtocolError):
             alert = PROTOCOL_VERSION_ALERT
 
@@ -219,56 +212,19 @@ def handshake_header(stream: trio.abc.Stream) -> int:
     return 4 if isinstance(stream, TlsStream) else 2
 
 
-class _RecordWriter(SocketWriter):
-    """Intercepts the TLS records that `trio.SSLStream` produces, and writes them to the socket.
+class _RecordingContext:
+    """Stands in for an `ssl.SSLContext`, and keeps the objects that `trio.SSLStream` works with."""
 
-    TLS records are numbered, so they must be sent in the order in which they were encrypted.
-    `SSLStream` yields between encrypting and sending, and another thread could send a tick in that
-    gap. With ``write_through``, this class takes each record before `SSLStream` sees it.
-
-    To `SSLStream`, this object acts as both the `ssl.SSLContext` and the `ssl.SSLObject`.
-    """
-
-    def __init__(self, context: ssl.SSLContext, stream: trio.abc.Stream) -> None:
-        # The stream is only written to with `write_through`, which requires a socket.
-        super().__init__(cast(trio.SocketStream, stream))
+    def __init__(self, context: ssl.SSLContext) -> None:
         self._context = context
-        self.write_through = False
 
     def wrap_bio(
         self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, **kwargs: Any
-    ) -> _RecordWriter:
+    ) -> ssl.SSLObject:
+        self.incoming = incoming
         self.outgoing = outgoing
-        self._ssl_object = self._context.wrap_bio(incoming, outgoing, **kwargs)
-        return self
-
-    def encrypt_and_write(self, data: bytes, write: Write) -> None:
-        """Encrypt and write ``data``. If earlier TLS records are unsent, write only those instead.
-
-        The caller must hold ``lock``.
-        """
-        with suppress(ssl.SSLError):  # Keys are being renegotiated, or the connection is broken.
-            if not self.unsent:
-                self._ssl_object.write(data)
-        self.write_nowait(self.outgoing.read(), write)
-
-    def read(self, *args: Any) -> bytes:
-        return self._call_locked(self._ssl_object.read, *args)
-
-    def write(self, data: Any) -> int:
-        return self._call_locked(self._ssl_object.write, data)
-
-    def _call_locked(self, function: Callable[..., _T], *args: Any) -> _T:
-        with self.lock:
-            try:
-                return function(*args)
-            finally:
-                if self.write_through and self.outgoing.pending:
-                    with suppress(trio.BrokenResourceError):  # `flush` will raise the same error.
-                        self.write_nowait(self.outgoing.read())
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._ssl_object, name)
+        self.tls = self._context.wrap_bio(incoming, outgoing, **kwargs)
+        return self.tls
 
 
 def _received_alert(broken: trio.BrokenResourceError) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from time import perf_counter
 
 import trio
@@ -18,7 +18,6 @@ from barnacle_trio.distribution._protocol.probes import FailureDetector
 from barnacle_trio.etf._encode import EncodedParts
 from .network import SocketWriter
 from .send_queue import HIGH_WATER, SendQueue
-from .tls_stream import TlsStream
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -42,6 +41,7 @@ class Writer:
 
     Args:
       stream: the stream to the peer.
+      socket: writes to the stream's socket, and encrypts if necessary. None for a stream in memory.
       peer: the name of the peer, for log messages.
       detector: is notified of every write.
       nursery: runs the writer task.
@@ -53,6 +53,7 @@ class Writer:
     def __init__(
         self,
         stream: trio.abc.Stream,
+        socket: SocketWriter | None,
         peer: str,
         detector: FailureDetector,
         nursery: trio.Nursery,
@@ -62,6 +63,7 @@ class Writer:
         on_write_error: Callable[[], None],
     ) -> None:
         self._stream = stream
+        self._socket = socket
         self._peer = peer
         self._detector = detector
         self._close_connection = close_connection
@@ -81,14 +83,7 @@ class Writer:
         self._drained = trio.Event()
         self._has_capacity = trio.Event()
 
-        self._socket: SocketWriter | None = None  # Only sockets without TLS are written directly.
-        self._tick_lock: AbstractContextManager[object] = nullcontext()  # see `tick_from_thread`
-        if isinstance(stream, trio.SocketStream):
-            self._socket = SocketWriter(stream)
-            self._tick_lock = self._socket.lock
-        elif isinstance(stream, TlsStream):
-            stream.enable_write_through()
-            self._tick_lock = stream.write_lock
+        self._tick_lock = nullcontext() if socket is None else socket.lock  # see `tick_from_thread`
 
     @property
     def waiting_bytes(self) -> int:
@@ -187,13 +182,11 @@ class Writer:
         If a write is unfinished, this continues it instead. Queued frames are not sent. Every
         write takes the same lock, because the event loop may resume at any moment.
         """
-        if isinstance(self._stream, TlsStream):
-            self._stream.send_from_thread(TICK, write, lambda: not self._closed)
-        elif self._socket is not None:
+        if self._socket is not None:
             with self._tick_lock:
                 # Once the connection is closed, its descriptor may belong to another socket.
                 if not self._closed:
-                    self._socket.write_nowait(b"" if self._socket.unsent else TICK, write)
+                    self._socket.write_nowait(b"" if self._socket.unsent_size() else TICK, write)
 
     # -- waiting ----------------------------------------------------------------------------------
 
@@ -256,8 +249,8 @@ class Writer:
         self._detector.record_write()
         self.sent_messages += messages
         self.sent_bytes += len(data)
-        if unsent := socket.unsent:
-            self._writing_bytes = len(unsent)
+        if unsent := socket.unsent_size():
+            self._writing_bytes = unsent
             self._hand_over()
 
     def _hand_over(self) -> None:

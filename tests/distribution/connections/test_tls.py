@@ -46,11 +46,7 @@ async def test_two_nodes(lab, minimum):
         await one.connect(other.name)
         await other.nodes.wait_value(frozenset({one.name}))
         [connection] = one._runtime.peers
-        [theirs] = other._runtime.peers
         assert isinstance(connection.stream, TlsStream)
-        assert connection.writer._socket is theirs.writer._socket is None, (
-            "writes must not bypass TLS"
-        )
         before = acked_bytes(connection.stream)
         assert await one.ping(other.name)
         assert await other.ping(one.name)

@@ -15,7 +15,7 @@ from tests.support.beam import COOKIE, NO_AUTO_CONNECT, open_beam, unique
 from tests.support.cluster_lab import connects, sees
 from tests.support.erlang import erlangs, require_erlangs
 from tests.support.process import until
-from tests.support.tls_lab import LOAD_TLS, Lab
+from tests.support.tls_lab import LOAD_TLS, Lab, read_single_bytes
 
 VERSIONS = pytest.mark.parametrize(
     ("version", "theirs"),
@@ -77,12 +77,68 @@ async def test_traffic_with_beam(erlang, lab, tls, version, theirs):
         await node.nodes.wait_value(frozenset({NodeName(beam.name)}))
         connection = node._runtime.peers.get(NodeName(beam.name))
         assert connection.stream._tls.version() == version
-        assert connection.writer._socket is None, "writes must not bypass TLS"
         assert await beam.eval(f"net_adm:ping('{node.name}')") == "pong"
         assert await node.ping(beam.name)
         large = bytes(300_000)
         for _ in range(20):
             assert await node.rpc(beam.name, "binary", "copy", large, 10) == large * 10
+
+
+@VERSIONS
+@pytest.mark.parametrize("dialler", ["python", "beam"])
+async def test_keys_are_renewed_during_calls(erlang, lab, tls, monkeypatch, dialler, version, theirs):
+    """The BEAM node renews its keys several times. Its records arrive one byte at a time."""
+
+    async def call_repeatedly(caller):
+        for number in range(15):
+            term = (caller, number, bytes(500))
+            assert await node.rpc(beam.name, "erlang", "hd", [term]) == term
+
+    read_single_bytes(monkeypatch)
+    flags = lab.flags(tls, versions=[theirs])
+    async with open_python_node(tls) as node, open_tls_beam(erlang, flags) as beam:
+        await (node.connect(beam.name) if dialler == "python" else connects(beam, node.name))
+        await node.nodes.wait_value(frozenset({beam.name}))
+        connection = node._runtime.peers.get(NodeName(beam.name))
+
+        async with trio.open_nursery() as nursery:
+            for caller in range(4):
+                nursery.start_soon(call_repeatedly, caller)
+        assert connection.reason is None
+
+
+@pytest.mark.slow
+@VERSIONS
+async def test_frozen_beam_gets_everything(erlang, lab, tls, version, theirs):
+    async def send_large():
+        assert await node.rpc(beam.name, "erlang", "byte_size", bytes(20_000_000)) == 20_000_000
+
+    flags = lab.flags(tls, versions=[theirs], renew_keys=False)
+    async with open_python_node(tls) as node, open_tls_beam(erlang, flags) as beam:
+        await node.connect(beam.name)
+        records = node._runtime.peers.get(NodeName(beam.name)).writer._socket
+        beam.freeze()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send_large)
+            await until(records.unsent_size)
+            beam.thaw()
+
+        await beam.eval(f"erlang:disconnect_node('{node.name}')")
+        await node.nodes.wait_value(frozenset())
+
+
+@pytest.mark.slow
+async def test_beam_without_certificate_cannot_renegotiate(erlang, lab, tls):
+    flags = lab.flags(tls, versions=["tlsv1.2"], client_cert=False)
+    options = replace(tls, client_certificates=False)
+    async with open_python_node(options) as node, open_tls_beam(erlang, flags) as beam:
+        assert await connects(beam, node.name)
+        await node.nodes.wait_value(frozenset({beam.name}))
+        connection = node._runtime.peers.get(NodeName(beam.name))
+
+        while connection.reason is None:
+            await node.ping(beam.name)
+        assert connection.reason == "lost"
 
 
 async def test_host_name_certificate(erlang, lab):
