@@ -58,7 +58,7 @@ def function_metrics(statistics: FunctionStatistics) -> Iterator[Metric]:
 
     samples = [
         _sample(name, counters.outcomes.get(outcome, 0), outcome=outcome)
-        for name, counters in statistics.counters.items()
+        for name, counters in statistics.counters.copy().items()  # A caller's thread may add one.
         if counters.outcomes
         for outcome in get_args(Outcome)
     ]
@@ -72,7 +72,7 @@ def function_histograms(statistics: FunctionStatistics) -> tuple[Histogram, ...]
     run_times = {name: counters[name].all_runs().times for name in statistics.served}
     wait_times = {
         name: function.wait_times
-        for name, function in counters.items()
+        for name, function in counters.copy().items()
         if function.wait_times.count
     }
     return (

@@ -91,7 +91,9 @@ class Lab:
 
     def flags(self, tls, *, versions=(), verify=True, client_cert=True, renew_keys=True):
         """Return the flags for a BEAM node that uses the same certificate in both roles."""
-        kind = "-".join([Path(tls.cert).stem, *versions, f"{verify:d}{client_cert:d}{renew_keys:d}"])
+        kind = "-".join(
+            [Path(tls.cert).stem, *versions, f"{verify:d}{client_cert:d}{renew_keys:d}"]
+        )
         optfile = self.folder / f"{kind}.conf"
         cert_options = f'{{certfile, "{tls.cert}"}}, {{keyfile, "{tls.key}"}}'
         common = f'{{cacertfile, "{tls.ca}"}}'

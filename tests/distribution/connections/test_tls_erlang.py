@@ -86,7 +86,9 @@ async def test_traffic_with_beam(erlang, lab, tls, version, theirs):
 
 @VERSIONS
 @pytest.mark.parametrize("dialler", ["python", "beam"])
-async def test_keys_are_renewed_during_calls(erlang, lab, tls, monkeypatch, dialler, version, theirs):
+async def test_keys_are_renewed_during_calls(
+    erlang, lab, tls, monkeypatch, dialler, version, theirs
+):
     """The BEAM node renews its keys several times. Its records arrive one byte at a time."""
 
     async def call_repeatedly(caller):

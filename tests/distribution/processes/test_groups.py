@@ -65,6 +65,34 @@ async def test_closed_mailbox_leaves_all_groups(a, b, autojump_clock):
     assert (scope._members, scope._table._groups) == ({}, {}), "ended members are removed"
 
 
+async def test_slots_of_a_worker_share_messages(a, b, monkeypatch):
+    for name in ("join", "leave"):
+        monkeypatch.setattr(pg, name, Mock(wraps=getattr(pg, name)))
+
+    await b.group_members("pg", 1)
+    async with a.open_mailbox() as here:
+        await settled_members(a, 1)
+        for group, count in ((1, 250), (2, 250), (3, 1)):
+            a._runtime.groups.join(here._inbox, "pg", group, count)
+        assert await settled_members(b, 1) == [here.pid] * 250
+        assert pg.join.call_count == 3 + 3 + 1
+
+    assert await settled_members(b, 1) == await b.group_names("pg") == []
+    assert pg.leave.call_count == 3 + 1
+
+
+async def test_members_are_sent_once_for_a_connection(a, b, monkeypatch):
+    for node in (a, b):
+        await node.group_members("pg", 1)
+    await a.disconnect(B)
+    await wait_all_tasks_blocked()
+
+    monkeypatch.setattr(pg, "sync", Mock(wraps=pg.sync))
+    await a.connect(B)
+    await wait_all_tasks_blocked()
+    assert pg.sync.call_count == 2
+
+
 async def test_three_nodes_agree():
     async with (
         open_memory_nodes(A, B, C) as nodes,
@@ -340,6 +368,7 @@ async def test_new_scope_receives_members_first(a, b, too_large, monkeypatch, ca
     async with a.open_mailbox() as here, b.open_mailbox() as fake:
         here.join_group("pg", 1)
         scope = a._runtime.groups.scope("pg").pid
+        await wait_all_tasks_blocked()
         with monkeypatch.context() as patched:
             if too_large:
                 patched.setattr(pg, "sync", Mock(side_effect=EncodeError("too large")))

@@ -109,6 +109,19 @@ async def test_both_nodes_know_all_members(erlang, hidden):
         await wait_for_counts(node, peer, 0, 0)
 
 
+async def test_beam_counts_the_slots_of_a_worker(pair):
+    node, peer = pair
+    await node.group_members("pg", WORKERS)
+    async with node.open_mailbox() as stays:
+        stays.join_group("pg", WORKERS)
+        async with node.open_mailbox() as box:
+            for group in (WORKERS, Atom("others")):
+                node._runtime.groups.join(box._inbox, "pg", group, 250)
+            await wait_for_counts(node, peer, 251, 0)
+        await wait_for_counts(node, peer, 1, 0)
+        assert await peer.count(node.name, "others") == 0
+
+
 async def result_equals(awaitable, value):
     return await awaitable == value
 
