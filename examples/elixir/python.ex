@@ -145,6 +145,8 @@ defmodule Python do
   @version 1
   @job_id 1
   @max_offer_bytes 1024
+  @few_workers 8
+  @first_reservations 2
   @max_attempts 10
   @max_delay_ms 500
   @min_delay_ms 10
@@ -708,19 +710,28 @@ defmodule Python do
       command(worker, {:run, nil, [job.entry], 0})
       await_result(job, worker, [worker])
     else
-      await_grant(job, reserve(job, queued, []))
+      reserve(job, queued, [])
     end
   end
 
-  # `sessions` are the workers that were contacted before. Reserves a turn at the other workers.
+  # Reserves a turn at workers other than `sessions`, which were contacted before, and waits for it.
+  # Each reservation costs messages, and keeps a slot empty for a round trip. So among many
+  # workers, a job begins with a few, and adds about one for each 2 ms that it waits.
   defp reserve(job, workers, sessions) do
-    new = workers -- sessions
+    count =
+      if length(workers) > @few_workers,
+        do: max(@first_reservations, div(length(sessions), 2)),
+        else: @few_workers
+
+    {new, later} = (workers -- sessions) |> Enum.shuffle() |> Enum.split(count)
     Enum.each(new, &open(&1, job))
     Enum.each(new, &command(&1, {:reserve, 1}))
-    new ++ sessions
+    await_grant(Map.put(job, :has_asked_all, later == []), new ++ sessions)
   end
 
   defp await_grant(job, sessions) do
+    delay = if job.has_asked_all, do: job.delay, else: length(sessions)
+
     receive do
       {@envelope, @version, worker, {:grant, _, _, _, max_bytes}} when job.size > max_bytes ->
         {:lost, :system_limit, worker}
@@ -736,11 +747,12 @@ defmodule Python do
       {:DOWN, _, _, worker, _} ->
         await_grant(job, sessions -- [worker])
     after
-      min(job.delay, time_left(job.start_deadline)) ->
+      min(delay, time_left(job.start_deadline)) ->
         # No worker holds the job here, so it is safe to promise that it will not run.
         case {expired?(job.start_deadline), job.workers.()} do
           {true, _workers} -> :overloaded
-          {false, {queued, []}} -> await_grant(back_off(job), reserve(job, queued, sessions))
+          {false, {queued, _plain}} when not job.has_asked_all -> reserve(job, queued, sessions)
+          {false, {queued, []}} -> reserve(back_off(job), queued, sessions)
           {false, {_queued, _plain}} -> :busy
         end
     end
@@ -759,7 +771,7 @@ defmodule Python do
       {@envelope, @version, ^worker, event} when event in @not_started ->
         Enum.each(sessions, &command(&1, {:reserve, 1}))
         {queued, _plain} = job.workers.()
-        await_grant(job, reserve(job, queued, sessions))
+        reserve(job, queued, sessions)
 
       {@envelope, @version, ^worker, {:closed, reason}} ->
         {:lost, reason, worker}

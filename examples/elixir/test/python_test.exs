@@ -31,7 +31,7 @@ defmodule PythonTest do
     end
 
     test "a call returns the result", %{pg: pg} do
-      fake_worker(:echo, fn {id, argument, _} -> {:results, [{id, :ok, argument, %{}}], 1} end)
+      fake_worker(:echo, &echo/1)
       assert Python.run(:echo, [1], a: 2) == {:ok, %{args: [1], kwargs: [a: 2]}}
       assert Process.whereis(:pg) == pg
     end
@@ -61,6 +61,18 @@ defmodule PythonTest do
       assert {:error, error} = Python.run(:full, [], [], start_timeout: 500)
       assert error == %CallError{function: :full, reason: :overloaded}
     end
+
+    test "a call asks only some of many idle workers" do
+      workers = for _ <- 1..200, do: fake_worker(:idle, &echo/1)
+      assert {:ok, _} = Python.run(:idle)
+      assert Enum.any?(workers, &(Process.info(&1, :messages) == {:messages, []}))
+    end
+
+    test "a call finds the only idle worker among many" do
+      for _ <- 1..200, do: :pg.join(group(:busy), spawn_link(Process, :sleep, [:infinity]))
+      fake_worker(:busy, &echo/1)
+      assert {:ok, _} = Python.run(:busy)
+    end
   end
 
   # Grants one turn, and answers the job with `reply.(job)`. Callers ignore an unknown answer.
@@ -74,6 +86,11 @@ defmodule PythonTest do
         Process.sleep(:infinity)
       end)
 
-    :pg.join({:barnacle_jobs, 1, :"remote:#{function}"}, worker)
+    :pg.join(group(function), worker)
+    worker
   end
+
+  defp echo({id, argument, _metadata}), do: {:results, [{id, :ok, argument, %{}}], 1}
+
+  defp group(function), do: {:barnacle_jobs, 1, :"remote:#{function}"}
 end

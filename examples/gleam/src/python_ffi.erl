@@ -7,6 +7,8 @@
 -define(ENVELOPE(Sender, Body), {'$barnacle_jobs', 1, Sender, Body}).
 -define(JOB_ID, 1).
 -define(POLL_MS, 50).
+-define(FEW_WORKERS, 8).
+-define(FIRST_RESERVATIONS, 2).
 -define(RECONNECT_MS, 1000).
 -define(WARN_AFTER_MS, 3000).
 -define(MAX_LISTED_NAMES, 20).
@@ -214,9 +216,22 @@ submit(#{argument := Argument, is_retry := IsRetry} = Call, Find) ->
 %% The job is sent only in answer to a grant. A worker that is already dead or draining grants
 %% nothing, so it cannot use up the only attempt. `Workers` are those that have a reservation.
 reserve(#{deadline := Deadline} = Job, Members, Workers) ->
-    New = Members -- Workers,
+    Others = Members -- Workers,
+    New = sample(Others, max_new_reservations(length(Members), length(Workers))),
     [reserve_at(Worker, Deadline) || Worker <- New],
-    await_grant(Job, New ++ Workers).
+    await_grant(Job#{has_asked_all => length(New) =:= length(Others)}, New ++ Workers).
+
+%% Each reservation costs messages, and keeps a slot empty for a round trip. So among many workers,
+%% a job begins with a few, and adds about one for each 2 ms that it waits.
+max_new_reservations(Members, _Reserved) when Members =< ?FEW_WORKERS -> Members;
+max_new_reservations(_Members, Reserved) -> max(?FIRST_RESERVATIONS, Reserved div 2).
+
+grant_timeout(#{has_asked_all := true} = Job, _Workers) -> poll_interval(Job);
+grant_timeout(Job, Workers) -> min(length(Workers), poll_interval(Job)).
+
+sample(List, Count) ->
+    Shuffled = lists:sort([{rand:uniform(), Item} || Item <- List]),
+    [Item || {_, Item} <- lists:sublist(Shuffled, Count)].
 
 reserve_at(Worker, Deadline) ->
     monitor(process, Worker),
@@ -239,10 +254,10 @@ await_grant(#{entry := {_, Payload, _} = Entry, find := Find} = Job, Workers) ->
             await_grant(Job, Workers -- [Worker]);
         {'DOWN', _, _, Worker, _} ->
             await_grant(Job, Workers -- [Worker])
-    after poll_interval(Job) ->
+    after grant_timeout(Job, Workers) ->
         case Find() of
-            {Members, []} -> keep_waiting(Job, fun(Next) -> reserve(Next, Members, Workers) end);
-            {_Members, Legacy} -> {legacy, Legacy}
+            {_Members, [_ | _] = Legacy} when map_get(has_asked_all, Job) -> {legacy, Legacy};
+            {Members, _} -> keep_waiting(Job, fun(Next) -> reserve(Next, Members, Workers) end)
         end
     end.
 
@@ -339,9 +354,7 @@ open_at([Server | Others], Argument) ->
 
 %% Returns a sample of the available servers with their numbers of open streams, the lowest first.
 loads(Servers) ->
-    Shuffled = lists:sort([{rand:uniform(), Server} || Server <- Servers]),
-    Sample = lists:sublist(Shuffled, ?MAX_COUNTED_SERVERS),
-    Loads = [{load(Server), Server} || {_, Server} <- Sample],
+    Loads = [{load(Server), Server} || Server <- sample(Servers, ?MAX_COUNTED_SERVERS)],
     [Entry || {Load, _} = Entry <- lists:keysort(1, Loads), Load =/= unavailable].
 
 %% A draining server reports more than the maximum. It may end before it can refuse the stream.

@@ -18,6 +18,8 @@ pub fn main() -> Nil {
   held_call_is_not_overloaded()
   lost_call_is_not_overloaded()
   returned_call_is_overloaded()
+  call_asks_only_some_of_many_idle_workers()
+  call_finds_the_only_idle_worker()
 }
 
 fn worker_learns_the_time_left() -> Nil {
@@ -58,6 +60,21 @@ fn returned_call_is_overloaded() -> Nil {
   Nil
 }
 
+fn call_asks_only_some_of_many_idle_workers() -> Nil {
+  start_fake_workers("idle", ReplyWithTimeLeft, 200)
+  let assert Ok(_) =
+    python.function("idle") |> python.timeout(100_000) |> python.run
+  assert count_unasked("idle") > 0
+}
+
+fn call_finds_the_only_idle_worker() -> Nil {
+  start_fake_workers("busy", StayBusy, 200)
+  start_fake_worker("busy", ReplyWithTimeLeft)
+  let assert Ok(_) =
+    python.function("busy") |> python.timeout(100_000) |> python.run
+  Nil
+}
+
 fn try_run(name: String) -> Result(Nil, python.TryError(Nil)) {
   python.function(name)
   |> python.retries(1)
@@ -71,6 +88,7 @@ pub type Behaviour {
   Hold
   Exit
   Return
+  StayBusy
 }
 
 type Charlist
@@ -93,3 +111,9 @@ fn start_pg() -> Nil
 
 @external(erlang, "fake_worker", "start")
 fn start_fake_worker(function: String, behaviour: Behaviour) -> Nil
+
+@external(erlang, "fake_worker", "start_many")
+fn start_fake_workers(function: String, behaviour: Behaviour, count: Int) -> Nil
+
+@external(erlang, "fake_worker", "count_unasked")
+fn count_unasked(function: String) -> Int

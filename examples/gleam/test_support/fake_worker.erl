@@ -1,17 +1,28 @@
 %% A worker that grants one turn, and then does what a real one does only at rare moments.
 -module(fake_worker).
 
--export([start_pg/0, start/2]).
+-export([start_pg/0, start/2, start_many/3, count_unasked/1]).
 
 start_pg() ->
     {ok, _} = pg:start(pg),
     nil.
 
-start(Function, Behaviour) ->
-    Group = {barnacle_jobs, 1, binary_to_atom(<<"remote:", Function/binary>>)},
-    ok = pg:join(Group, spawn(fun() -> serve(Behaviour) end)),
+start(Function, Behaviour) -> start_many(Function, Behaviour, 1).
+
+start_many(Function, Behaviour, Count) ->
+    Workers = [spawn(fun() -> serve(Behaviour) end) || _ <- lists:seq(1, Count)],
+    ok = pg:join(group(Function), Workers),
     nil.
 
+%% A worker leaves a reservation in its mailbox.
+count_unasked(Function) ->
+    Workers = pg:get_members(group(Function)),
+    length([Pid || Pid <- Workers, process_info(Pid, messages) =:= {messages, []}]).
+
+group(Function) -> {barnacle_jobs, 1, binary_to_atom(<<"remote:", Function/binary>>)}.
+
+serve(stay_busy) ->
+    timer:sleep(infinity);
 serve(Behaviour) ->
     {Caller, Options} = receive {_, 1, Pid, {open, Map}} -> {Pid, Map} end,
     Send = fun(Body) -> Caller ! {'$barnacle_jobs', 1, self(), Body} end,
