@@ -370,6 +370,7 @@ class Runtime:
         """
         # After a drain, other nodes have already taken over, so there is no reason to wait.
         timeout = 0 if self.manager.closed else CLEANUP_TIMEOUT
+        self.function_statistics.send_last_reports()
         self.close()
         self.network.stop_listening()
 

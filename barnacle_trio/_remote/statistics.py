@@ -54,9 +54,7 @@ class FunctionStatistics:
         self._host = host
 
     @contextmanager
-    def serving(
-        self, definition: Definition, slots: int, batch: int = 1
-    ) -> Iterator[ServedFunction]:
+    def serving(self, definition: Definition, slots: int, batch: int) -> Iterator[ServedFunction]:
         """List a function during the block. Yield the observer for its worker."""
         name = definition.name
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
@@ -75,6 +73,11 @@ class FunctionStatistics:
     def record_cancellation(self, definition: Definition) -> None:
         """Count a call or a stream that was unfinished when its block was left."""
         self.counters[definition.name].outcomes["cancelled"] += 1
+
+    def send_last_reports(self) -> None:
+        """Let the workers count the calls that this node has given up just before it closes."""
+        for submitter in self.submitters:
+            submitter.report_now()
 
     def report(self) -> Report:
         """Describe this node's functions. Those that are idle have no activity and no queues."""
@@ -106,7 +109,7 @@ class FunctionStatistics:
             if submitter.waiting:
                 backlogs[name].append(submitter.backlog_report())
 
-        for name, counters in self.counters.items():
+        for name, counters in self.counters.copy().items():  # Threads of a client add counters.
             length = sum(backlog.length for backlog in backlogs[name])
             since = min((backlog.waiting_since for backlog in backlogs[name]), default=now)
             abandoned = counters.abandoned.recent(now)
@@ -204,7 +207,7 @@ class ServedFunction:
 
     def activity(self, worker: JobWorker, stuck_calls: list[RunningCall], now: float) -> Activity:
         runs = self._counters.recent_runs(now)
-        problems = {"batch": self._batch_problem(now)}
+        problems = {"deadlock": worker.deadlock, "batch": self._batch_problem(now)}
         activity = Activity(
             self.declared.name,
             worker.used_slots,

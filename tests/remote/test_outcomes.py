@@ -1,6 +1,7 @@
 """A call gets its own outcome, which tells the truth about whether and how often it has run."""
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 import trio
@@ -108,6 +109,22 @@ async def test_stream_starts_again_only_within_retries_and_before_first_item(
             await read_slowly()
         nursery.cancel_scope.cancel()
     assert len(starts) == expected_starts
+
+
+@pytest.mark.parametrize("passes", range(3, 9))
+async def test_own_call_that_loses_its_lock_to_drain_is_lost(autojump_clock, passes):
+    @remote
+    async def locked(seconds: float) -> None:
+        async with current_node().lock("lock"):
+            await trio.sleep(seconds)
+
+    async with open_cluster(locked) as (_caller, worker), trio.open_nursery() as nursery:
+        await worker.run(locked, 0)
+        nursery.start_soon(worker.drain, 10)  # It finds the node idle.
+        for _ in range(passes):
+            await trio.lowlevel.checkpoint()
+        with suppress(ProcessDown, trio.ClosedResourceError):  # But not `RemoteError`.
+            await worker.run(locked, 1)
 
 
 async def test_call_does_not_run_after_cluster_unreachable():

@@ -1,13 +1,14 @@
 """The table of functions, as nodes collect it from each other."""
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 
 import pytest
 import trio
 
-from barnacle_trio import Atom, RemoteError, open_node, remote
+from barnacle_trio import Atom, RemoteError, current_node, open_node, remote
 from barnacle_trio._node import function_survey
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._table.render import render_table
@@ -178,6 +179,45 @@ async def test_new_worker_does_not_count_what_was_given_up_before(autojump_clock
         nursery.cancel_scope.cancel()
 
 
+async def test_call_given_up_just_before_exit_is_counted(autojump_clock, network):
+    async with network.open_node(ONE) as worker, trio.open_nursery() as nursery:
+        await nursery.start(worker.serve, embed)
+        for _ in range(2):
+            nursery.start_soon(call, worker, embed, 30)
+        async with network.open_node(CALLER) as script:
+            await script.connect(ONE)
+            await call(script, embed.options(timeout=2.5), 1)
+
+        async with network.open_node(CALLER) as next_script:
+            await next_script.connect(ONE)
+            assert (await row_of(next_script))["given_up"] == 1
+        nursery.cancel_scope.cancel()
+
+
+async def test_batches_that_outlast_timeouts_are_marked_and_logged(autojump_clock, caplog):
+    async def model(seconds):
+        await trio.sleep(sum(seconds))
+        return seconds
+
+    async def call_often(timeout):
+        async with trio.open_nursery() as calls:
+            for _ in range(400):
+                calls.start_soon(call, caller, embed.options(timeout=timeout), 0.1)
+                await trio.sleep(0.03)
+
+    async with open_cluster(embed.implement(model, batch=32, max_concurrent=1)) as (caller, _):
+        await call_often(timeout=60)
+        assert (await row_of(caller))["problems"] == []
+
+        await trio.sleep(70)
+        await call_often(timeout=1.5)
+        text = problems(await row_of(caller))["batch"]
+
+    assert text.startswith(f"on {ONE}, ")
+    assert "lower batch=32" in text
+    assert caplog.text.count("lower batch=32") == 1
+
+
 @pytest.mark.parametrize("is_input_bad", [False, True])
 async def test_worker_is_named_if_calls_fail_only_there(autojump_clock, is_input_bad):
     async def broken(seconds):
@@ -237,6 +277,27 @@ async def test_stuck_call_is_marked_until_it_ends(autojump_clock):
         await trio.sleep(10)
         row = await row_of(caller, "stubborn")
         assert (row["problems"], row["used_slots"], row["given_up"]) == ([], 0, 1)
+
+
+async def test_lock_around_nested_call_of_one_slot_is_marked(autojump_clock):
+    lock = trio.Lock()
+
+    @remote(max_concurrent=1)
+    async def order() -> None:
+        async with lock:
+            await current_node().run(embed, 1)
+
+    async with open_cluster(order, embed) as (caller, _worker), trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(call, caller, order.options(timeout=30))
+        await trio.sleep(15)
+        found = problems(await row_of(caller, "order"))
+        await trio.sleep(20)
+        assert (await row_of(caller, "order"))["problems"] == []
+
+    assert len(set(re.findall(r"test_cluster\.py:\d+", found["deadlock"]))) == 2
+    assert found["deadlock"].endswith("raise max_concurrent")
+    assert "add workers" not in found["queue"]
 
 
 async def test_differing_signatures_are_marked(autojump_clock):
