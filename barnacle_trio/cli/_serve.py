@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -19,7 +20,7 @@ from ._lifespan import Lifespan, check_lifespan_target
 from ._modules import check_target, load_functions, reporting_user_errors
 from ._options import NodeFlags, RepeatedOption, Verbose
 from ._shutdown import limiting_exit_after_error, stop_handlers, warn_about_new_handlers
-from ._worker import ModuleWorker
+from ._worker import UserProgram, run_worker
 from ._worker_log import WorkerLog
 from ._worker_settings import WorkerSettings, parse_limit, parse_page_address
 
@@ -44,7 +45,9 @@ exits immediately."""
 
 
 def serve(
-    *modules: str,
+    module: Annotated[str | None, Parameter(show_default=False)] = None,
+    /,
+    *more_modules: str,
     lifespan: Annotated[str | None, Parameter(show_default=False)] = None,
     node: NodeFlags = NodeFlags(),
     strategy: RepeatedOption = (),
@@ -59,7 +62,8 @@ def serve(
     Without a name, the worker takes a unique one on 127.0.0.1.
 
     Args:
-      modules: MODULE, imported from the current directory, or MODULE:FUNCTION for one function.
+      module: MODULE, imported from the current directory, or MODULE:FUNCTION for one function.
+      more_modules: more of the same.
       lifespan: MODULE:NAME, a function with @asynccontextmanager and no parameters. It is entered
         before the node opens and left after the drain, and may yield a list of functions to serve.
       strategy: how to discover nodes; see "barnacle help run". Can be repeated. Defaults to
@@ -71,9 +75,10 @@ def serve(
         requires a token in BARNACLE_PAGE_TOKEN.
     """
     # Importing may load a model for minutes, so the arguments are checked first.
-    if not modules and lifespan is None:
+    targets = [] if module is None else [module, *more_modules]
+    if not targets and lifespan is None:
         raise ConfigurationError("expected a MODULE to serve, or --lifespan (see --help)")
-    for target in modules:
+    for target in targets:
         check_target(target)
     if lifespan is not None:
         check_lifespan_target(lifespan)
@@ -93,18 +98,17 @@ def serve(
     sys.path.insert(0, str(settings.directory))
 
     with limiting_exit_after_error():
-        worker = _load_worker(modules, lifespan, settings, WorkerLog(verbose))
+        program = _load_program(targets, lifespan, verbose)
 
     if loop == "asyncio":
-        _run_on_asyncio(worker)
+        _run_on_asyncio(program, settings)
     else:
-        trio.run(worker.run)
+        trio.run(run_worker, program, settings)
 
 
-def _load_worker(
-    targets: tuple[str, ...], lifespan_target: str | None, settings: WorkerSettings, log: WorkerLog
-) -> ModuleWorker:
+def _load_program(targets: Sequence[str], lifespan_target: str | None, verbose: int) -> UserProgram:
     """Import the user's code."""
+    log = WorkerLog(verbose)
     default_handlers = stop_handlers()
     if read_variable(django.SETTINGS_VARIABLE) is not None:
         with reporting_user_errors(f"cannot set Django up, as {django.SETTINGS_VARIABLE} requests"):
@@ -122,10 +126,10 @@ def _load_worker(
 
     log.configure()
     warn_about_new_handlers(default_handlers)
-    return ModuleWorker(functions, lifespan, settings, log, stop_handlers())
+    return UserProgram(functions, lifespan, log, stop_handlers())
 
 
-def _run_on_asyncio(worker: ModuleWorker) -> None:
+def _run_on_asyncio(program: UserProgram, settings: WorkerSettings) -> None:
     import asyncio
 
     from barnacle_trio import aio
@@ -133,6 +137,6 @@ def _run_on_asyncio(worker: ModuleWorker) -> None:
 
     async def main() -> None:
         async with open_guest() as guest:
-            await aio.run(worker.run, guest)
+            await aio.run(run_worker, program, settings, guest)
 
     asyncio.run(main())

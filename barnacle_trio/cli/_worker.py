@@ -32,43 +32,56 @@ if TYPE_CHECKING:
 OUTPUT_TIMEOUT = 0.5  # seconds for which a stalled reader of standard output delays the worker
 
 
-@dataclass
-class ModuleWorker:
-    """Serves the ``functions`` of the user's modules, and those that the ``lifespan`` yields.
-
-    ``program_handlers`` are the signal handlers that the program had before its event loop.
-    """
+@dataclass(frozen=True)
+class UserProgram:
+    """What the user's modules have defined, and the signal handlers that they have left."""
 
     functions: Sequence[Function]
     lifespan: Lifespan | None
-    settings: WorkerSettings
     log: WorkerLog
-    program_handlers: Handlers
-    _is_serving: bool = False
+    signal_handlers: Handlers
 
-    async def run(self, guest: GuestRun | None = None) -> None:
-        """Run the worker. With a ``guest``, the user's async code runs in its asyncio loop."""
+
+async def run_worker(
+    program: UserProgram, settings: WorkerSettings, guest: GuestRun | None = None
+) -> None:
+    """Serve a program until a signal. With a ``guest``, its async code runs on asyncio."""
+    await ModuleWorker(program, settings, guest).run()
+
+
+class ModuleWorker:
+    """Serves the functions of the user's modules, and those that the lifespan yields."""
+
+    def __init__(
+        self, program: UserProgram, settings: WorkerSettings, guest: GuestRun | None
+    ) -> None:
+        self._program = program
+        self._settings = settings
         self._guest = guest
-        self._basename = reserve_basename("worker")  # for a node that is given no name
         self._shutdown = Shutdown(
-            self.settings.grace, self.program_handlers, has_lifespan=self.lifespan is not None
+            settings.grace, program.signal_handlers, has_lifespan=program.lifespan is not None
         )
+        self._basename = reserve_basename("worker")  # for a node that is given no name
+        self._is_serving = False
+
+    async def run(self) -> None:
         try:
-            if self.lifespan is None:
-                await self._run_node(self.functions)
+            if self._program.lifespan is None:
+                await self._run_node(self._program.functions)
             else:
-                await self.lifespan.run(self._run_in_lifespan, self._shutdown, guest)
+                await self._program.lifespan.run(self._run_in_lifespan, self._shutdown, self._guest)
         finally:
             self._shutdown.request()
             release_basename(self._basename)
 
     async def _run_in_lifespan(self, yielded: Sequence[Function]) -> None:
         # A lifespan may have done whatever a module does when it is imported.
-        self.log.configure()
+        self._program.log.configure()
         self._shutdown.restore_handlers()
 
         names = {function.name for function in yielded}
-        functions = [*yielded, *(other for other in self.functions if other.name not in names)]
+        others = (function for function in self._program.functions if function.name not in names)
+        functions = [*yielded, *others]
         if not functions:
             raise ConfigurationError(
                 "there is nothing to serve: yield a list of remote functions from the lifespan, or "
@@ -77,12 +90,12 @@ class ModuleWorker:
         await self._run_node(sorted(functions, key=lambda function: function.name))
 
     async def _run_node(self, functions: Sequence[Function]) -> None:
-        settings = self.settings
+        settings = self._settings
         functions = settings.apply_limits(functions)
         strategy = settings.strategy()
         token = settings.page_token()
         if not settings.has_strategy:
-            self.log.ignore_being_alone()
+            self._program.log.ignore_being_alone()
 
         # Once the node is open, it would report these imports for blocking its event loop.
         import_module("barnacle_trio._remote.serving")
@@ -112,11 +125,11 @@ class ModuleWorker:
 
     async def _start_page(self, nursery: trio.Nursery, node: Node, token: str | None) -> str | None:
         """Serve the page in a nursery, and return its URL, or None without ``--page``."""
-        if self.settings.page_address is None:
+        if self._settings.page_address is None:
             return None
         from barnacle_trio.page._server import page_of
 
-        host, port = self.settings.page_address
+        host, port = self._settings.page_address
         site = page_of(node)
         site.is_ready = lambda: self._is_serving and not self._shutdown.requested.is_set()
         port = await nursery.start(partial(site.serve, host=host, port=port, token=token))

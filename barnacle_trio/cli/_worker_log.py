@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+import logging.config
+from collections.abc import Callable, Iterator
 from functools import wraps
 from logging.handlers import QueueHandler
 from typing import Any
@@ -34,19 +35,14 @@ class WorkerLog:
             original(**options)
 
         logging.basicConfig = basic_config
+        logging.config.dictConfig = _sparing_our_loggers(logging.config.dictConfig)
+        logging.config.fileConfig = _sparing_our_loggers(logging.config.fileConfig)
 
     def configure(self) -> None:
         """Complete what the user's code has configured so far."""
         logging.root.removeHandler(self._handler)
         if not logging.root.handlers:
             logging.root.addHandler(self._handler)
-
-        # By default, `dictConfig` and `fileConfig` disable all existing loggers that they do not
-        # name. Ours exist only because this command was imported before the user's code.
-        if logging.getLogger(f"{_LIBRARY}.cli").disabled:
-            for name, logger in tuple(logging.root.manager.loggerDict.items()):
-                if name.partition(".")[0] == _LIBRARY and isinstance(logger, logging.Logger):
-                    logger.disabled = False
 
         if self._verbosity:
             level = logging.DEBUG if self._verbosity > 1 else logging.INFO
@@ -63,6 +59,28 @@ class WorkerLog:
             handler is not self._handler and _prints(handler, record)
             for handler in _handlers_of(logging.getLogger(record.name))
         )
+
+
+def _sparing_our_loggers(configure: Callable[..., None]) -> Callable[..., None]:
+    """Exempt the library from ``disable_existing_loggers``, which is on by default.
+
+    Its loggers exist only because this command was imported before the user's code.
+    """
+
+    @wraps(configure)
+    def wrapper(*args: Any, **options: Any) -> None:
+        enabled = [
+            logger
+            for name, logger in logging.root.manager.loggerDict.copy().items()
+            if name.partition(".")[0] == _LIBRARY
+            and isinstance(logger, logging.Logger)
+            and not logger.disabled
+        ]
+        configure(*args, **options)
+        for logger in enabled:
+            logger.disabled = False
+
+    return wrapper
 
 
 def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:

@@ -315,7 +315,7 @@ async def test_module_may_configure_logging(write_modules, tmp_path):
     assert all(line.startswith("mine: ") for line in result.err.splitlines())
 
 
-async def log_of(write_modules, folder, setup, call=""):
+async def log_of(write_modules, folder, setup="", call=""):
     """Return the standard error of a worker whose module has ``setup``, after running ``call``."""
     write_modules(
         app=f"""
@@ -333,14 +333,15 @@ async def log_of(write_modules, folder, setup, call=""):
         return (await worker.end()).err
 
 
-async def test_dict_config_does_not_silence_the_library(write_modules, tmp_path):
+@pytest.mark.parametrize("when", ["setup", "call"])
+async def test_dict_config_does_not_silence_the_library(write_modules, tmp_path, when):
     config = {
         "version": 1,
         "formatters": {"mine": {"format": "mine: %(message)s"}},
         "handlers": {"mine": {"class": "logging.StreamHandler", "formatter": "mine"}},
         "root": {"handlers": ["mine"]},
     }
-    log = await log_of(write_modules, tmp_path, f"logging.config.dictConfig({config})")
+    log = await log_of(write_modules, tmp_path, **{when: f"logging.config.dictConfig({config})"})
     assert re.search("^mine: .*is leaving", log, re.MULTILINE)
 
 
