@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._execution.executors import IN_ASYNCIO_ATTRIBUTE
 from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
 from barnacle_trio._execution.thread_pool import DedicatedThread
 from barnacle_trio._jobs.job import Job
@@ -71,10 +70,6 @@ class FunctionServer:
         limits = payload_limits(self._host.processes.signals.limits)
         node = self._host.name
         prepared = [prepare(function, node, limits, loop, around) for function in functions]
-        for served in prepared:
-            if served.loop is not None:
-                mark = (served.handler, served.handler, served.loop)
-                setattr(served.handler, IN_ASYNCIO_ATTRIBUTE, mark)
         names = [served.definition.name for served in prepared]
         for name in names:
             if name in self._names or names.count(name) > 1:
@@ -127,6 +122,7 @@ class FunctionServer:
                 served.handler,
                 served.max_concurrent,
                 served.batch,
+                loop=served.loop,
                 declaration=Binder(definition.declaration),
             )
             await self._serve_jobs(definition, options, task_status=task_status)
