@@ -18,7 +18,6 @@ import trio
 
 import barnacle_trio
 from barnacle_trio._barnacle.api import open_barnacle
-from barnacle_trio._barnacle.options import check_strategy
 from barnacle_trio._errors import BarnaclePaused, ConfigurationError, DiscoveryError
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName, is_valid_host
@@ -27,7 +26,14 @@ from barnacle_trio._node.node import runtime_of
 from barnacle_trio._node.open import MAX_MESSAGE, open_node
 from barnacle_trio._node.options import NAME_VARIABLE, NodeOptions
 from barnacle_trio._node.setup import options_from_environment
-from barnacle_trio._strategy import SERVE_MODE, AnyStrategy, ServeMode, Strategy, strategy_label
+from barnacle_trio._strategy import (
+    SERVE_MODE,
+    AnyStrategy,
+    ServeMode,
+    Strategy,
+    check_strategy,
+    strategy_label,
+)
 from barnacle_trio._util.anonymous_names import ANONYMOUS_PREFIX, release_basename, reserve_basename
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.environment import read_variable

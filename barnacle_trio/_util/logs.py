@@ -163,13 +163,6 @@ class CrashLimiter:
         return self._limiter.record(error_kind(error), trio.current_time())
 
 
-class CrashDeduplicator(CrashLimiter):
-    """A `CrashLimiter` that does not count."""
-
-    def is_new(self, error: BaseException) -> bool:
-        return self.record(error) is not None
-
-
 def error_kind(error: BaseException) -> tuple[object, ...]:
     """Return a value that is equal for exceptions of one type that passed through the same lines.
 

@@ -55,7 +55,8 @@ async def check_demo(*options, terminal=False):
 
 
 @pytest.mark.slow
-async def test_demo_completes():
+async def test_demo_completes(monkeypatch):
+    monkeypatch.setenv("BARNACLE_TLS_CERT", "missing.pem")  # The demo ignores it.
     """The three demos run concurrently, which also shows that they do not interfere."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(check_demo)

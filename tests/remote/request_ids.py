@@ -1,5 +1,6 @@
 """Remote functions that return a context variable. The tests register it, and not this module."""
 
+import logging
 from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
 
@@ -49,6 +50,17 @@ async def async_stream() -> AsyncIterator[str]:
 def process_stream() -> Iterator[str]:
     for _ in range(100):
         yield request_id.get()
+
+
+@remote
+def fail() -> None:
+    logging.getLogger("shop").warning("failing")
+    raise KeyError
+
+
+@remote(in_process=True, max_concurrent=1)
+def fail_in_worker_process() -> None:
+    fail()
 
 
 FUNCTIONS = plain, in_task, nested_in_task, nested_in_thread

@@ -6,13 +6,23 @@ from contextvars import ContextVar, copy_context
 import pytest
 import trio
 
-from barnacle_trio import Atom, ConfigurationError, ConversionError, aio, propagate_context, remote
+from barnacle_trio import (
+    Atom,
+    ConfigurationError,
+    ConversionError,
+    RemoteError,
+    aio,
+    propagate_context,
+    remote,
+)
 from barnacle_trio._remote.propagation import MAX_VALUE_BYTES, add_context
 from barnacle_trio._util.propagation import Registrations, current_values, set_values, variables
 from barnacle_trio.testing import open_client
 from tests.remote.request_ids import (
     FUNCTIONS,
     STREAMS,
+    fail,
+    fail_in_worker_process,
     in_task,
     in_worker_process,
     plain,
@@ -20,6 +30,7 @@ from tests.remote.request_ids import (
     request_id,
 )
 from tests.remote.shop import open_cluster, read
+from tests.support.process import until
 
 # After two different values comes none, which must not reveal the value of an earlier call.
 VALUES = {"first": "first", "zwölf": "zwölf", "": "", None: "-"}
@@ -81,6 +92,23 @@ def test_value_travels_from_the_blocking_client():
 async def test_value_travels_into_worker_processes():
     async with open_cluster(in_worker_process, process_stream) as (caller, _):
         await check_node(caller, [in_worker_process], [process_stream])
+
+
+@pytest.mark.parametrize(
+    "function", [fail, pytest.param(fail_in_worker_process, marks=pytest.mark.slow)]
+)
+async def test_log_filters_see_the_value(function, caplog, monkeypatch):
+    seen = set()
+
+    def see(record):
+        seen.add((record.levelname, request_id.get()))
+
+    monkeypatch.setattr(caplog.handler, "filters", [see])
+    async with open_cluster(function) as (caller, _):
+        request_id.set("abc")
+        with pytest.raises(RemoteError):
+            await caller.run(function)
+        await until(lambda: seen >= {("WARNING", "abc"), ("ERROR", "abc")})
 
 
 def test_worker_process_carries_values_of_variables_that_it_has_not_imported():

@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from barnacle_trio import Atom, RemoteError, aio, remote
 from barnacle_trio._remote.tracing import start_client_span
-from tests.remote.shop import ORDER, OutOfStock, discount, nap, open_cluster, read, split
+from tests.remote.shop import ORDER, OutOfStock, discount, nap, open_cluster, read, split, tokens
 from tests.support.process import PYTHON, run_program, until
 
 
@@ -220,6 +220,21 @@ async def test_spans_name_the_function_and_the_worker(recorder):
             "server.address": "h",
             "barnacle.worker": worker.name,
         }
+
+
+async def test_span_of_a_timed_out_call_names_the_worker(recorder, autojump_clock):
+    async with open_cluster(nap, tokens) as (caller, worker):
+        with pytest.raises(TimeoutError):
+            await caller.run(nap.options(timeout=5), 60)
+        with pytest.raises(TimeoutError):
+            await read(caller, tokens.options(timeout=5), "late", pause=60)
+        async with caller.run_many(nap.options(timeout=5), [60]) as done:
+            with pytest.raises(TimeoutError):
+                _ = (await done.receive()).result
+
+    spans = recorder.exporter.get_finished_spans()
+    clients = [span for span in spans if span.kind is trace.SpanKind.CLIENT]
+    assert [span.attributes["barnacle.worker"] for span in clients] == [worker.name] * 3
 
 
 async def test_each_call_of_a_batch_has_its_own_spans(recorder):

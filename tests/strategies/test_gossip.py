@@ -372,6 +372,9 @@ async def test_ignored_packet_log_is_bounded(autojump_clock, caplog, port):
         assert caplog.messages[-1].endswith("suppressing further messages for now")
         await trio.sleep(LOG_PERIOD)
 
+    log("10.0.0.1", None, "bad packet")
+    assert caplog.messages[-1].endswith(" more like it were not logged)")
+
 
 async def test_flood_does_not_evict_members(port, steady_clock):
     """A flood of new names does not block discovery, admits few of them and evicts no member."""

@@ -160,7 +160,7 @@ class HandshakeChannel:
             protocol = _OTHER_PROTOCOLS.get(bytes(buffer[:2]))
             hint = f"; the peer seems to speak {protocol}" if protocol else ""
             if protocol == "TLS":
-                hint += ", which this node does not use (tls=)"
+                hint += ", which this node does not use (tls=). BARNACLE_TLS_CERT also turns it on"
             raise RemoteProtocolError(
                 f"a handshake message of {size} bytes was announced, "
                 f"but the limit is {MAX_MESSAGE}{hint}"
