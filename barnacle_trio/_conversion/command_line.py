@@ -100,7 +100,7 @@ def _members(conversion: Conversion) -> Iterator[Conversion]:
 def _accepts(conversion: Conversion, term: Any) -> bool:
     """Return whether a term has the right type. It may still break a constraint."""
     shape, expected = shape_of(term), conversion.all_shapes()
-    if shape in expected or shape[:1] in expected:
+    if not expected or shape in expected or shape[:1] in expected:  # `Any` has no shapes.
         return True
     try:
         conversion.load(term)
@@ -132,7 +132,7 @@ def _advice(member: Conversion) -> str | None:
     if member.is_literal or any(shape[0] is bytes for shape in member.shapes):
         return None
 
-    cls = next(iter(member.classes))
+    cls = next(iter(member.classes), object)
     if issubclass(cls, Enum):
         return "write one of " + cut_middle(", ".join(name.lower() for name in cls.__members__))
     if cls in _FORMATS:

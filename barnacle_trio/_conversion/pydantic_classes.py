@@ -37,6 +37,11 @@ def is_pydantic_dataclass(annotation: Any) -> bool:
     return test is not None and test(class_of(annotation))
 
 
+def is_pydantic_field(default: Any) -> bool:
+    is_field = isinstance(default, imported_class("pydantic.fields", "FieldInfo"))
+    return is_field and hasattr(default, "metadata")  # Pydantic 1 has a different class there.
+
+
 def require_usable(model: Any) -> None:
     version = sys.modules["pydantic"].VERSION
     if tuple(map(int, version.split(".")[:2])) < (2, 11):  # It added `by_name`.

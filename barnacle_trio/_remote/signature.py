@@ -18,7 +18,8 @@ from barnacle_trio._conversion.api import (
     from_command_line,
     namespace_of,
 )
-from barnacle_trio._conversion.hints import imported_class, name_of
+from barnacle_trio._conversion.hints import name_of
+from barnacle_trio._conversion.pydantic_classes import is_pydantic_field
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._util.callables import signature_of
@@ -125,7 +126,7 @@ class Signature:
 
     def _add_parameter(self, parameter: Parameter, annotation: Any) -> None:
         field = parameter.default
-        if _is_pydantic_field(field):
+        if is_pydantic_field(field):
             annotation = Annotated[annotation, field]
             if field.is_required():
                 parameter = parameter.replace(default=Parameter.empty)
@@ -317,11 +318,6 @@ class Signature:
 
     def _locate(self, error: ConversionError, slot: _Slot) -> ConversionError:
         return error.within(f"{self.name}(): {slot.position}").with_traceback(None)
-
-
-def _is_pydantic_field(default: Any) -> bool:
-    is_field = isinstance(default, imported_class("pydantic.fields", "FieldInfo"))
-    return is_field and hasattr(default, "metadata")  # Pydantic 1 has a different class there.
 
 
 def _typed_arguments(term: Any) -> dict[Any, bytes] | None:

@@ -44,10 +44,11 @@ def hint_for(text: str) -> str | None:
     def quote(argument: str) -> str:
         return cut_middle(printable(shlex.quote(argument)))
 
-    hint = f"{quote(text)} is not JSON, so it is sent as a string."
+    hint = f"{cut_middle(printable(text))} is not JSON, so it is sent as a string."
     if (meant := _repair(text)) is not None:
         hint += f" In JSON, write {quote(meant)}."
-    return f"{hint} For a string, write {quote(json.dumps(text, ensure_ascii=False))}"
+    example = "text" if "'" in text else text  # Shells make a single quote hard to read.
+    return f"{hint} Write a string as {quote(json.dumps(example, ensure_ascii=False))}"
 
 
 def _repair(text: str) -> str | None:

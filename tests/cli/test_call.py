@@ -146,6 +146,7 @@ async def test_stream_gets_the_text_too():
         ("1e99999", Decimal, "write it like 1.50"),
         ("False", bool, "expected bool, got a string"),
         ("101", Annotated[int, Le(100)] | str, "less than or equal to 100"),
+        ("101", Annotated[Any, Le(100)], "less than or equal to 100"),
         ("90", timedelta, "cannot pass timedelta"),
         ("[1]", np.ndarray, "cannot pass ndarray"),
     ],
@@ -178,7 +179,7 @@ def test_invalid_texts_of_a_peer_fail_only_the_conversion(typed):
     ],
 )
 def test_hint_shows_the_json(text, meant):
-    assert f"In JSON, write {meant}. For a string, write '\"" in hint_for(text)
+    assert f"In JSON, write {meant}. Write a string as '\"" in hint_for(text)
 
 
 def test_no_hint_for_json_or_ordinary_strings():
