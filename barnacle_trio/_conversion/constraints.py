@@ -17,7 +17,7 @@ from uuid import UUID
 from barnacle_trio._util.callables import function_name
 from .base import Conversion, Convert, Resolver
 from .errors import ConversionError, rejected, rejected_by_pydantic
-from .hints import PYDANTIC_MARKERS, alternatives, imported_class, name_of
+from .hints import PYDANTIC_MARKERS, alternatives, imported_class, is_typed_dict, name_of
 from .scalars import from_numpy_scalar
 from .text_types import is_url
 
@@ -143,8 +143,10 @@ def _membership_tests(members: list[Any], resolver: Resolver) -> list[Callable[[
             choices = get_args(member)
             return lambda value: any(isinstance(value, type(c)) and value == c for c in choices)
 
-        # In `date | datetime`, a datetime belongs only to the second member.
         own = resolver.resolve(member)
+        if is_typed_dict(member):
+            return lambda value: isinstance(value, dict) and _has_tags(value, own)
+        # In `date | datetime`, a datetime belongs only to the second member.
         return lambda value: (
             type(value) in own.classes
             if type(value) in members
@@ -152,6 +154,17 @@ def _membership_tests(members: list[Any], resolver: Resolver) -> list[Callable[[
         )
 
     return list(map(test_for, members))
+
+
+def _has_tags(value: dict[str, Any], record: Conversion) -> bool:
+    """Return whether a dict matches the `Literal` fields of one record in a union."""
+    try:
+        for name, field in record.fields.items():
+            if field.is_literal and name in value:
+                field.dump(value[name])
+    except ConversionError:
+        return False
+    return True
 
 
 def _class_names(item: Any) -> set[str]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, NewType
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 from uuid import UUID
 
 import attrs
@@ -209,6 +209,18 @@ def test_other_exception_warns_at_the_sender_and_refuses_at_the_receiver(constra
     (message,) = caplog.messages
     assert "(known) on str is skipped, because it raised KeyError" in message
     assert load_error(term, annotation) == "[0]: invalid str: KeyError: '<value>'"
+
+
+def test_constraint_applies_to_its_own_typed_dict_in_a_union():
+    class Circle(TypedDict):
+        kind: Literal["circle"]
+
+    class Square(TypedDict):
+        kind: Literal["square"]
+
+    annotation = Annotated[Circle, MinLen(2)] | Square
+    assert_arrives({"kind": "square"}, annotation)
+    assert "at least 2" in dump_error({"kind": "circle"}, annotation)
 
 
 def test_skip_validation_covers_what_it_wraps():
