@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -25,7 +26,12 @@ def main() -> None:
     try:
         if any(find_spec(package) is None for package in ("cyclopts", "rich")):
             sys.exit("barnacle: the command line needs an extra: pip install 'barnacle-trio[cli]'")
+        # What these imports create lives until the end, so collecting it would only cost time.
+        gc.disable()
         from barnacle_trio.cli import run_command_line
+
+        gc.freeze()
+        gc.enable()
     except KeyboardInterrupt:
         sys.exit(_SIGNAL_EXIT_BASE + signal.SIGINT)
 
