@@ -14,9 +14,13 @@ from barnacle_trio import aio, blocking, local_epmd, remote
 from barnacle_trio.etf._speed import COMPILED
 from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
 from tests.benchmarks.compare.programs import COOKIE, HOST, START_TIMEOUT
+from tests.benchmarks.compare.settings import SETTING, start_tracing, with_bare_spans
 from tests.benchmarks.compare.values import ORDER, Model, Order, Row, discount, orders
 
 OPTIONS = {"cookie": COOKIE, "max_message": 256 << 20}
+
+if SETTING == "tracing":
+    start_tracing()
 
 
 @remote
@@ -78,7 +82,8 @@ class AsyncioClient(AsyncClient):
             await self.obey()
 
     def caller(self, function):
-        return partial(self.node.run, FUNCTIONS[function])
+        call = partial(self.node.run, FUNCTIONS[function])
+        return with_bare_spans(call) if SETTING == "bare spans" else call
 
     async def many(self, function, arguments):
         async with self.node.run_many(FUNCTIONS[function], arguments) as done:

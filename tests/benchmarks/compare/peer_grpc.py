@@ -12,10 +12,12 @@ import numpy as np
 from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
 from tests.benchmarks.compare.grpc_messages import BlobMessage, OrderMessage, RowsMessage
 from tests.benchmarks.compare.programs import HOST, wait_for_port
+from tests.benchmarks.compare.settings import PORT_OFFSET, SETTING, read_pem, start_tracing
 from tests.benchmarks.compare.values import Order, Row
 from tests.benchmarks.compare.workloads import GRPC_PORT, THREADS
 
-ASYNCIO_PORT = 28002
+PORT = GRPC_PORT + PORT_OFFSET
+ASYNCIO_PORT = 28002 + PORT_OFFSET
 OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
 METHODS = {
     "one": ("unary_unary", OrderMessage),
@@ -24,6 +26,29 @@ METHODS = {
     "rows": ("unary_unary", RowsMessage),
     "array": ("unary_unary", BlobMessage),
 }
+
+
+if SETTING == "tracing":
+    from opentelemetry.instrumentation import grpc as instrumentation
+
+    start_tracing()
+    instrumentation.GrpcAioInstrumentorClient().instrument()
+    instrumentation.GrpcAioInstrumentorServer().instrument()
+
+
+def open_channel(api, port):
+    if SETTING != "tls":
+        return api.insecure_channel(f"{HOST}:{port}", OPTIONS)
+    credentials = grpc.ssl_channel_credentials(*map(read_pem, ("CA", "KEY", "CERT")))
+    return api.secure_channel(f"{HOST}:{port}", credentials, OPTIONS)
+
+
+def listen(server, port):
+    if SETTING != "tls":
+        return server.add_insecure_port(f"{HOST}:{port}")
+    pair = read_pem("KEY"), read_pem("CERT")
+    credentials = grpc.ssl_server_credentials([pair], read_pem("CA"), require_client_auth=True)
+    return server.add_secure_port(f"{HOST}:{port}", credentials)
 
 
 def create_handlers(**functions):
@@ -76,7 +101,7 @@ def orders(count):
 
 class Client(BlockingClient):
     def __init__(self):
-        self.stubs = create_stubs(grpc.insecure_channel(f"{HOST}:{GRPC_PORT}", OPTIONS))
+        self.stubs = create_stubs(open_channel(grpc, PORT))
 
     def caller(self, function):
         stub, encode, decode = {
@@ -95,7 +120,7 @@ class Client(BlockingClient):
 
 class AsyncioClient(AsyncClient):
     async def main(self):
-        self.stubs = create_stubs(grpc.aio.insecure_channel(f"{HOST}:{ASYNCIO_PORT}", OPTIONS))
+        self.stubs = create_stubs(open_channel(grpc.aio, ASYNCIO_PORT))
         await self.obey()
 
     def caller(self, _function):
@@ -117,7 +142,7 @@ def server():
         array=lambda message, _: encode_array(decode_array(message)),
     )
     running = grpc.server(ThreadPoolExecutor(THREADS), handlers, options=OPTIONS)
-    running.add_insecure_port(f"{HOST}:{GRPC_PORT}")
+    listen(running, PORT)
     running.start()
     running.wait_for_termination()
 
@@ -132,7 +157,7 @@ def asyncio_server():
 
     async def serve():
         running = grpc.aio.server(handlers=create_handlers(one=one, items=items), options=OPTIONS)
-        running.add_insecure_port(f"{HOST}:{ASYNCIO_PORT}")
+        listen(running, ASYNCIO_PORT)
         await running.start()
         await running.wait_for_termination()
 
@@ -140,7 +165,7 @@ def asyncio_server():
 
 
 def client():
-    wait_for_port(GRPC_PORT)
+    wait_for_port(PORT)
     Client().obey()
 
 

@@ -10,9 +10,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from time import perf_counter
 
 from tests.benchmarks.compare.programs import cpu_seconds, read_reply, start, with_children
+from tests.benchmarks.compare.settings import environment
 from tests.benchmarks.compare.workloads import CONTESTANTS, SCRIPTS, Workload
 from tests.benchmarks.tables import median, print_table
 
@@ -27,7 +29,8 @@ class Player:
     def __init__(self, stack, name, epmd_port):
         contestant = CONTESTANTS[name]
         self.name = name
-        self.env = {**os.environ, "ERL_EPMD_PORT": str(epmd_port)}
+        variables = environment(contestant.setting, stack.enter_context(TemporaryDirectory()))
+        self.env = {**os.environ, **variables, "ERL_EPMD_PORT": str(epmd_port)}
         self.server, self.client = (
             program and stack.enter_context(start(program, env=self.env))
             for program in (contestant.server, contestant.client)

@@ -1,6 +1,6 @@
 """The contestants, the workloads, and the goal of each."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tests.benchmarks.compare.programs import COOKIE, HOST
 
@@ -12,11 +12,12 @@ PYRO_PORT = 28005
 
 @dataclass(frozen=True)
 class Contestant:
-    """A client, its server, and the modules without which they are left out."""
+    """A client, its server, the modules without which they are left out, and a `settings` name."""
 
     client: str | None
     server: str | None = None
     needs: tuple[str, ...] = ()
+    setting: str = ""
 
 
 GRPC_MODULES = ("grpc", "google", "google.protobuf")
@@ -34,6 +35,16 @@ CONTESTANTS = {
     "barnacle_trio": Contestant(None),
     "import trio": Contestant(None),
 }
+for name in ("Trio", "asyncio", "blocking", "gRPC", "gRPC aio"):
+    CONTESTANTS[f"{name}, TLS"] = replace(CONTESTANTS[name], setting="tls")
+for name in ("Trio", "asyncio"):
+    CONTESTANTS[f"{name}, tracing"] = replace(CONTESTANTS[name], setting="tracing")
+    CONTESTANTS[f"{name}, bare spans"] = replace(CONTESTANTS[name], setting="bare spans")
+CONTESTANTS["gRPC aio, tracing"] = replace(
+    CONTESTANTS["gRPC aio"],
+    needs=(*GRPC_MODULES, "opentelemetry.instrumentation", "opentelemetry.instrumentation.grpc"),
+    setting="tracing",
+)
 
 SCRIPTS = {
     "blocking": f"""
@@ -79,7 +90,7 @@ class Workload:
       group: the name that selects it on the command line.
       method: a measurement of `clients`, or ``script``.
       ours: our contestants, each with the peer to which its goal refers.
-      goal: the highest acceptable ratio to that peer's wall time.
+      goal: the highest acceptable ratio to that peer's wall time; with TLS or tracing, CPU time.
       others: more peers, in case one of them is faster.
       functions: the functions that our contestants call. Peers run their version of the first.
       step: the number of operations in a run is a multiple of this.
@@ -205,6 +216,37 @@ WORKLOADS = [
         ours=beside("FastAPI"),
         goal=0.7,
         others=("gRPC", "gRPC aio", "Pyro5"),
+    ),
+    Workload(
+        "tls",
+        "One small call at a time, with TLS",
+        "one_by_one",
+        ours={f"{name}, TLS": name for name in ("Trio", "asyncio", "blocking")},
+        goal=1.2,
+        others=("gRPC, TLS", "gRPC aio, TLS"),
+        functions=("plain",),
+    ),
+    Workload(
+        "tls",
+        "An array of 20 MB there and back, with TLS",
+        "one_by_one",
+        ours=beside("gRPC, TLS", ("Trio, TLS", "blocking, TLS")),
+        goal=1,
+        functions=("array",),
+        megabytes=20,
+    ),
+    *(
+        Workload(
+            "tracing",
+            f"{TASKS} concurrent callers of {label}, with tracing",
+            "in_tasks",
+            ours={f"{name}, tracing": f"{name}, bare spans" for name in ("Trio", "asyncio")},
+            goal=1.3,
+            others=("gRPC aio, tracing",),
+            functions=(function,),
+            step=TASKS,
+        )
+        for function, label in (("plain", "a def"), ("coroutine", "an async def"))
     ),
     Workload(
         "start",
