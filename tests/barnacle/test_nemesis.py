@@ -11,7 +11,9 @@ from trio.testing import MockClock
 
 import barnacle_trio
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
+from tests.lab.healing import find_violations
 from tests.support.barnacles import open_world
+from tests.support.scale import scaled
 
 NAMES = [barnacle_trio.NodeName(f"{letter}@h") for letter in "abcde"]
 
@@ -112,6 +114,11 @@ def run_schedule(schedule, subscribes):
         world.recorder.close()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+async def test_simulated_barnacle_keeps_its_promises():
+    """Run the first seeds of ``python -m tests.lab healing``."""
+    assert not await find_violations(0, scaled(30, 1000))
 
 
 async def test_restarted_node_reconnects_quickly(autojump_clock, network):
