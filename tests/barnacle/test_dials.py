@@ -6,7 +6,15 @@ from itertools import pairwise
 import pytest
 import trio
 
-from barnacle_trio import NodeDown, NodeName, NodeUp, PeerUnreachable
+from barnacle_trio import (
+    FixedPort,
+    NodeDown,
+    NodeName,
+    NodeUp,
+    PeerUnreachable,
+    custom_transport,
+    open_node,
+)
 from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle
 from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
@@ -215,6 +223,19 @@ async def test_quarantine_is_short_without_lookups(abilities, location, longest,
     async with open_world(A, transport=transport, poll_interval=100) as world:
         await trio.sleep(700)
     assert max(b - a for a, b in pairwise(world.transport.dials_of(A))) == longest
+
+
+async def test_quarantine_is_short_with_fixed_port(autojump_clock, port):
+    async def refuse(_name):
+        await trio.lowlevel.checkpoint()
+        raise CookieRejected("no", location=port)
+
+    async with open_node("me@127.0.0.1", cookie="c" * 20, epmd=FixedPort(port)) as node:
+        transport = custom_transport(node, connect=refuse)
+        transport.locate = node.locate
+        async with open_world(A, transport=transport) as world:
+            await trio.sleep(150)
+            assert world.barnacle.status().peers[A].failures == 6, "at 0, 5, 15, 35, 75 and 135 s"
 
 
 async def test_restart_ends_quarantine(autojump_clock):

@@ -5,9 +5,10 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from barnacle_trio import dns, epmd, merge, open_barnacle
+from barnacle_trio import ProcessDown, dns, epmd, merge, open_barnacle, remote
 from barnacle_trio._status.render import render_text
-from barnacle_trio.testing import open_memory_nodes
+from barnacle_trio.distribution._connections.peers import ConnectionManager
+from barnacle_trio.testing import ScriptedStrategy, open_memory_nodes
 
 LOCAL, A, B, C = (f"{name}@127.0.0.1" for name in ("local", "a", "b", "c"))
 
@@ -125,3 +126,54 @@ async def test_nothing_is_postponed_without_pruning(autojump_clock):
 
         assert cluster.postponed() is None
         assert cluster.warnings() == []
+
+
+@remote
+async def work(seconds: float) -> str:
+    await trio.sleep(seconds)
+    return "done"
+
+
+@asynccontextmanager
+async def open_unlisted_worker():
+    """Open a caller, and a worker that the caller's barnacle is due to prune after 60 s."""
+    async with (
+        open_memory_nodes(LOCAL, A, B) as (caller, worker, _other),
+        open_barnacle(ScriptedStrategy([A, B], [B]), caller) as barnacle,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(worker.serve, work)
+        await barnacle.wait_for_nodes(2)
+        yield caller, worker, nursery
+        nursery.cancel_scope.cancel()
+
+
+async def drain_soon(node):
+    await trio.sleep(1)
+    await node.drain(120)
+
+
+@pytest.mark.parametrize("sends_notice", [True, False], ids=["today", "like an earlier release"])
+async def test_draining_worker_is_not_pruned(sends_notice, autojump_clock, monkeypatch):
+    if not sends_notice:
+        monkeypatch.setattr(ConnectionManager, "announce_drain", lambda _self: None)
+    async with open_unlisted_worker() as (caller, worker, nursery):
+        nursery.start_soon(drain_soon, worker)
+        assert await caller.run(work, 100) == "done"
+
+
+async def test_draining_server_of_erlang_calls_is_not_pruned(autojump_clock):
+    async def handler(request):
+        await trio.sleep(100)
+        return request
+
+    async with open_unlisted_worker() as (caller, worker, nursery):  # The caller uses no groups.
+        server = await nursery.start(worker.serve_process, "slow", handler)
+        nursery.start_soon(drain_soon, worker)
+        assert await caller.call(server, 7) == 7
+
+
+async def test_error_says_that_the_caller_pruned(autojump_clock):
+    async with open_unlisted_worker() as (caller, _worker, _nursery):
+        with pytest.raises(ProcessDown, match="this node closed the connection"):
+            await caller.run(work, 100)
