@@ -126,6 +126,7 @@ class Connections:
 
         if self._plan.is_connected(new_name) and new_name not in self.nodes.value:
             self._add_node(new_name)
+        self._overview.forget_if_absent(name)
         self._overview.update_peer(name)
 
     async def sync(self, *, may_trigger_round: bool = True) -> None:

@@ -169,9 +169,7 @@ class Overview:
 
             # Drop peers that were listed but never connected. There may be thousands of them.
             for name in [*self.tracks]:
-                if self.tracks[name].condition == "absent" and not self._intents(name):
-                    del self.tracks[name]
-                    self.conditions.subtract(["absent"])
+                self.forget_if_absent(name)
 
             for history in self.tracks.values():
                 self._update(history, log=False)
@@ -226,6 +224,13 @@ class Overview:
             history.connected = connected
             history.ever_connected = connected
         self._update(history)
+
+    def forget_if_absent(self, peer: NodeName) -> None:
+        """Drop a peer that has never been connected, unless a barnacle still manages it."""
+        history = self.tracks.get(peer)
+        if history is not None and history.condition == "absent" and not self._intents(peer):
+            del self.tracks[peer]
+            self.conditions.subtract(["absent"])
 
     def update_all(self, *, steady: Container[NodeName] = ()) -> Iterator[None]:
         """Recompute the conditions that depend on time, and forget peers that departed long ago.

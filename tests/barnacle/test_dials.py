@@ -67,6 +67,7 @@ async def test_node_returns_to_listed_name(autojump_clock):
     async with open_world(expected, transport=transport) as world:
         await world.barnacle.wait_for_nodes(1)
         assert world.barnacle.nodes.value == {actual}
+        assert expected not in world.barnacle._overview.tracks, "the status has no phantom peer"
         transport.lose(actual, gone=True)
         transport.peer(actual).on_connect = WrongNode(actual, expected)
         transport.peer(expected).on_connect = None
