@@ -219,12 +219,14 @@ def test_filtered_names_use_no_capacity():
     assert not members.is_overloaded(15)
 
 
-def test_match_exception_is_logged_once(caplog):
+def test_match_exception_is_logged_at_a_limited_rate(caplog):
     members = make_members(lambda name: int(name.basename.partition("_")[2]) < 9)
     received = [members.handle_heartbeat(name, 0) for name in (b"rem@h", b"rem@h", b"w_1@h")]
     assert received == ["filtered", "filtered", "new"]
     [warning] = warnings(caplog)
     assert "rem@h" in warning
+    members.handle_heartbeat(b"rem@h", 3600)
+    assert "1 more like it" in warnings(caplog)[-1]
 
 
 ACTIONS = ["heartbeat", "heartbeat", "goodbye", "expire", "outage"]
