@@ -127,6 +127,31 @@ async def test_own_call_that_loses_its_lock_to_drain_is_lost(autojump_clock, pas
             await worker.run(locked, 1)
 
 
+async def test_cancelled_calls_do_not_make_function_seem_quick(autojump_clock):
+    @remote(max_concurrent=1)
+    async def work(label: str) -> None:
+        started.append(label)
+        await trio.sleep(1)
+
+    async def call(label, timeout):
+        with suppress(TimeoutError):
+            await caller.run(work.options(timeout=timeout), label)
+
+    started = []
+    async with open_cluster(work) as (caller, _worker):
+        await caller.run(work, "complete")
+        for _ in range(50):
+            with trio.move_on_after(0.01):
+                await caller.run(work, "cancelled")
+
+        started.clear()
+        async with trio.open_nursery() as nursery:
+            for label, timeout in [("times out", 0.1), ("hopeless", 0.7), ("fresh", 5)]:
+                nursery.start_soon(call, label, timeout)
+                await trio.sleep(0.01)
+    assert started == ["times out", "fresh"]
+
+
 async def test_call_does_not_run_after_cluster_unreachable():
     @remote
     async def record(text: str) -> None:

@@ -6,9 +6,9 @@ from tests.lab.calls import run_seeds
 from tests.lab.calls.goals import PLANNERS
 from tests.support.scale import scaled
 
-# Every seed that has ever failed. A change to the planner gives these seeds other plans, so each
-# fault of the product also has a direct test.
-FAILED_SEEDS = (7, 19, 10151, 10285, 10586, 10813, 10987, 60066)
+# The seeds that have failed since the planner last changed. A change gives them other plans, so
+# each fault of the product also has a direct test.
+FAILED_SEEDS = (11,)
 
 
 def violations(reports):

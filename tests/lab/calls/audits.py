@@ -24,42 +24,50 @@ PER_CALL_CLASSES = ("PendingJob", "JobRequest", "Grant", "Stream", "StreamReader
 
 
 async def watch_idle_workers(world: World) -> None:
-    """Check that no call waits while a healthy worker has a free slot for it."""
+    """Check that no call waits, and so perhaps times out, while a slot for it stays idle."""
     plan, ledger = world.plan, world.ledger
     max_idle = plan.max_idle + (ledger.slack if plan.profile != "streams" else 0)
     idle_since: dict[tuple[Call, Machine, int], float] = {}
 
-    while not plan.uses_locks:
+    while True:
         await trio.sleep(max(TICK, plan.max_idle / 8))
-        # A slot that was used between two samples has not been idle.
+        is_healthy = not ledger.faults_since(ledger.now) - {"drain"}
+        # If a worker was full between two samples, none of its slots has stayed idle.
         idle = [
-            (call, machine, machine.slots_taken[call.work.function])
+            (call, machine, machine.times_full[call.work.function])
             for call in ledger.open_calls.values()
+            if is_healthy and not call.runs
             for machine in world.machines.values()
-            if _could_start(world, call, machine)
+            if _could_start(world, call, machine) and not _is_paused(world, call, machine)
         ]
         idle_since = {key: idle_since.get(key, ledger.now) for key in idle}
-        for (call, machine, _taken), since in idle_since.items():
+        for (call, machine, _times_full), since in idle_since.items():
             if ledger.now - since > max_idle:
                 ledger.violate("idle_worker", f"{call} waits, but {machine} has a free slot")
                 return
 
 
 def _could_start(world: World, call: Call, machine: Machine) -> bool:
-    ledger, name = world.ledger, call.work.function
-    if call.action not in ("run", "stream") or call.runs:
-        return False
-    if machine.used_slots[name] >= world.plan.limits[name] or not machine.is_available_for(call):
-        return False
-
+    name = call.work.function
     is_standby = (
         world.plan.change == "rename and move" and machine.version.is_new != call.work.is_new
     )
-    nested = sum(
-        other.is_nested and other.caller is machine for other in ledger.open_calls.values()
-    )
-    is_paused = nested > MIN_WAITING_CALLS and not call.is_nested
-    return not (is_standby or is_paused or ledger.faults_since(ledger.now) - {"drain"})
+    has_slot = machine.used_slots[name] < world.plan.limits[name]
+    return has_slot and not is_standby and machine.is_available_for(call)
+
+
+def _is_paused(world: World, call: Call, machine: Machine) -> bool:
+    """Return whether a rule for nested calls in docs/internals/scheduling.md keeps a slot free."""
+    name = call.work.function
+    if not machine.suspended[name]:
+        return False
+    if world.plan.uses_locks:  # The slot may be that of a lock holder.
+        return True
+
+    open_calls = world.ledger.open_calls.values()
+    nested = sum(other.is_nested and other.caller is machine for other in open_calls)
+    is_last_slot = 0 < machine.used_slots[name] == world.plan.limits[name] - 1
+    return not call.is_nested and (is_last_slot or nested > MIN_WAITING_CALLS)
 
 
 def find_objects() -> list:
@@ -127,7 +135,7 @@ async def check_all_slots_work(world: World) -> None:
     async with trio.open_nursery() as nursery:
         for worker, name in pairs:
             work = Work(name, worker.version.is_new, seconds=100, node=worker.name)
-            for _ in range(plan.limits[name]):
+            for _ in range(plan.max_running(name)):
                 nursery.start_soon(caller.submit, "stream" if name == "items" else "run", work)
 
         await trio.sleep(1 + 16 * plan.latency)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import replace
 
@@ -12,7 +13,7 @@ RUN_TIME = 32 * TICK
 # Under overload, successes are counted between these times after the first call.
 STEADY_STATE = (16 * RUN_TIME, 40 * RUN_TIME)
 MIN_GOODPUT = 0.85  # Of the capacity.
-MAX_FROZEN_TIMEOUTS = 2
+MAX_TIMEOUTS = {"frozen": 2, "turns": 0}  # By profile.
 
 
 def _cluster(rng, seed, profile, *, callers, workers, slots) -> Plan:
@@ -69,17 +70,45 @@ def plan_streams(rng: random.Random, seed: int) -> Plan:
     return replace(plan, max_idle=4 * plan.latency + TICK, steps=tuple(steps))
 
 
+def plan_pool(rng: random.Random, seed: int) -> Plan:
+    """More calls than slots hold a pooled connection during a nested call. None may hang."""
+    workers, slots = rng.randint(1, 2), rng.choice([2, 3, 8])
+    plan = _cluster(rng, seed, "pool", callers=rng.randint(1, 3), workers=workers, slots=slots)
+    nested = (("run", Work("g", seconds=rng.choice([0, TICK, RUN_TIME]))),) * rng.randint(1, 2)
+    work = Work("f", seconds=rng.choice([0, TICK]), nested=nested, uses_pool=True, count=3)
+    steps = (
+        Step(rng.randrange(32) * TICK, action, rng.choice(plan.callers), work=work)
+        for action in rng.choices(["run", "run", "run_many"], k=3 * workers * slots)
+    )
+    return replace(plan, pool_size=rng.randint(1, slots), steps=tuple(steps))
+
+
+def plan_turns(rng: random.Random, seed: int) -> Plan:
+    """Callers have different timeouts, beside a backlog without one. All suffice for a turn."""
+    plan = _cluster(rng, seed, "turns", callers=rng.randint(2, 5), workers=1, slots=1)
+    one_round = (len(plan.callers) + 1) * (RUN_TIME + 4 * plan.latency)
+    work = Work("f", seconds=RUN_TIME, count=8)
+    bulk, *others = plan.callers
+    steps = [Step(0, "run_many", bulk, work=replace(work, count=30))]
+    for name in others:
+        timeout = rng.choice([1, 1, 2, math.inf]) * one_round
+        steps.append(Step(rng.random(), "series", name, work=replace(work, timeout=timeout)))
+    return replace(plan, steps=tuple(steps))
+
+
 PLANNERS = {
     "overload": plan_overload,
     "web": plan_web,
     "frozen": plan_frozen,
     "backlog": plan_backlog,
     "streams": plan_streams,
+    "pool": plan_pool,
+    "turns": plan_turns,
 }
 
 
 def check_goal(plan: Plan, ledger: Ledger) -> None:
-    """Check the goals that concern a whole run. The other two are invariants of every plan."""
+    """Check the goals that concern a whole run. The others are invariants of every plan."""
     if plan.profile in ("overload", "web") and ledger.calls:
         start, end = (ledger.calls[0].submitted_at + offset for offset in STEADY_STATE)
         successes = sum(c.outcome == "ok" and start < c.ended_at <= end for c in ledger.calls)
@@ -87,7 +116,6 @@ def check_goal(plan: Plan, ledger: Ledger) -> None:
         if successes < MIN_GOODPUT * capacity:
             ledger.violate("goodput", f"{successes} calls succeeded, of {capacity:g} possible ones")
 
-    if plan.profile == "frozen":
-        timeouts = sum(call.outcome == "JobTimeoutError" for call in ledger.calls)
-        if timeouts > MAX_FROZEN_TIMEOUTS:
-            ledger.violate("frozen_worker", f"{timeouts} of {len(ledger.calls)} calls timed out")
+    timeouts = sum(call.outcome == "JobTimeoutError" for call in ledger.calls)
+    if timeouts > MAX_TIMEOUTS.get(plan.profile, math.inf):
+        ledger.violate("timeouts", f"{timeouts} of {len(ledger.calls)} calls timed out")

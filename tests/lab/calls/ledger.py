@@ -188,5 +188,5 @@ class Ledger:
             name = call.work.function
             self._lost_unstarted[name] += 1
             stops = sum(end >= call.submitted_at for end, _action in self.faults)
-            if self._lost_unstarted[name] > stops * self.plan.limits[name]:
+            if self._lost_unstarted[name] > stops * self.plan.max_running(name):
                 self.violate("lost_unstarted", text)

@@ -14,7 +14,7 @@ import trio
 from barnacle_trio import ConnectError
 from tests.lab.calls.ledger import STARVED_SECONDS, Call
 from tests.lab.calls.plan import FAULT_SECONDS, TICK, Work
-from tests.lab.calls.versions import ListedError, Message, Version, declare
+from tests.lab.calls.versions import ListedError, Message, UnlistedError, Version, declare
 
 if TYPE_CHECKING:
     from tests.lab.calls.world import World
@@ -37,7 +37,9 @@ class Machine:
         self.serving = trio.CancelScope()
         self.serving_since = math.inf
         self.used_slots: Counter[str] = Counter()  # By function.
-        self.slots_taken: Counter[str] = Counter()  # How often that has increased.
+        self.times_full: Counter[str] = Counter()  # How often all slots were in use.
+        self.suspended: Counter[str] = Counter()  # The calls that wait for a nested call.
+        self.pool = trio.Semaphore(self.plan.pool_size)
 
     def __str__(self) -> str:
         return self.name.partition("@")[0]
@@ -65,11 +67,13 @@ class Machine:
     async def serve(self) -> None:
         implementations = {
             "f": self.call_plain if self.plan.threads else self.call_async,
-            "g": self.call_async,
+            "g": self.call_batch if self.plan.batch else self.call_async,
             "items": self.items_plain if self.plan.threads else self.items_async,
         }
         functions = [
-            declare(name, self.version, self.plan.limits[name]).implement(implementation)
+            declare(name, self.version, self.plan.limits[name]).implement(
+                implementation, batch=self.plan.batch if name == "g" else None
+            )
             for name, implementation in implementations.items()
         ]
         while not self.is_leaving:
@@ -100,56 +104,83 @@ class Machine:
     # -- the served functions ---------------------------------------------------------------------
 
     async def call_async(self, request, *args, **kwargs):
-        with self.execution(request, args, kwargs) as (call, reply):
-            async with self.node.lock("lock") if call.work.holds_lock else nullcontext():
+        call, reply = self.begin(request, args, kwargs)
+        with self.running(call):
+            await self.work_on(call)
+        return _unwrap(_outcome(call, reply))
+
+    async def call_batch(self, requests, *args, **kwargs):
+        if not 0 < len(requests) <= self.plan.batch:
+            self.ledger.violate("batch_size", f"{len(requests)} calls on {self}")
+        runs = [
+            self.begin(request, [a[row] for a in args], {k: v[row] for k, v in kwargs.items()})
+            for row, request in enumerate(requests)
+        ]
+        calls = [call for call, _reply in runs]
+        with self.running(*calls):
+            await self.work_on(*calls)
+        return [_outcome(*run) for run in runs]
+
+    async def work_on(self, *calls: Call) -> None:
+        for call in calls:
+            async with (
+                self.pool if call.work.uses_pool else nullcontext(),
+                self.node.lock("lock") if call.work.holds_lock else nullcontext(),
+            ):
                 await self.make_nested_calls(call)
-            if call.work.seconds:
-                await trio.sleep(call.work.seconds)
-            return reply
+        if seconds := max(call.work.seconds for call in calls):
+            await trio.sleep(seconds)
 
     def call_plain(self, request, *args, **kwargs):
-        with self.execution(request, args, kwargs) as (call, reply):
+        call, reply = self.begin(request, args, kwargs)
+        with self.running(call):
             if call.work.nested:
                 trio.from_thread.run(self.make_nested_calls, call)
             if call.work.seconds:
                 time.sleep(0.003)  # Long enough to lose the shared thread.
                 trio.from_thread.check_cancelled()
-            return reply
+        return _unwrap(_outcome(call, reply))
 
     async def items_async(self, request, *args, **kwargs):
-        with self.execution(request, args, kwargs) as (call, reply):
+        call, reply = self.begin(request, args, kwargs)
+        with self.running(call):
             for index in range(call.work.count):
                 await trio.sleep(call.work.seconds)
                 yield replace(reply, index=index)
+        _unwrap(_outcome(call, reply))
 
     def items_plain(self, request, *args, **kwargs):
-        with self.execution(request, args, kwargs) as (call, reply):
+        call, reply = self.begin(request, args, kwargs)
+        with self.running(call):
             for index in range(call.work.count):
                 yield replace(reply, index=index)
                 time.sleep(0.001 if call.work.seconds else 0)
+        _unwrap(_outcome(call, reply))
 
-    @contextmanager
-    def execution(self, request: Message, args, kwargs):
-        """Record one run of a function, and end it with the planned error, if there is one."""
+    def begin(self, request: Message, args, kwargs) -> tuple[Call, Message]:
+        """Record that a call starts. Return it with its reply."""
         call = self.ledger.calls[request.call]
         if not self.is_dead:  # A killed node's tasks take a moment to end.
             self.ledger.start(call, self, self.version.meaning(args, kwargs))
+        return call, Message(call.number, len(call.runs), padding=request.padding)
 
-        call.running += 1
-        self.take_slot(call)
+    @contextmanager
+    def running(self, *calls: Call):
+        """Count a call, or the calls of a batch, as running in one slot."""
+        for call in calls:
+            call.running += 1
+        self.take_slot(calls[0])
         try:
-            yield call, Message(call.number, len(call.runs), padding=request.padding)
+            yield
         finally:
-            call.running -= 1
-            self.used_slots[call.work.function] -= 1
-
-        if call.work.error:
-            raise (ListedError if call.work.error == "listed" else ValueError)(call.number)
+            for call in calls:
+                call.running -= 1
+            self.used_slots[calls[0].work.function] -= 1
 
     def take_slot(self, call: Call, *, is_checked: bool = True) -> None:
         name = call.work.function
         self.used_slots[name] += 1
-        self.slots_taken[name] += 1
+        self.times_full[name] += self.used_slots[name] >= self.plan.limits[name]
         # The documentation allows an excess after a nested call under a lock.
         is_exempt = name == "f" and self.plan.uses_locks
         if is_checked and not is_exempt and self.used_slots[name] > self.plan.limits[name]:
@@ -162,12 +193,15 @@ class Machine:
                 continue
 
             self.used_slots[call.work.function] -= 1
+            self.suspended[call.work.function] += 1
             try:
                 await self.submit(action, work, is_nested=True)
                 await trio.lowlevel.checkpoint_if_cancelled()
             except BaseException:  # A cancelled call unwinds without a slot.
                 self.take_slot(call, is_checked=False)
                 raise
+            finally:
+                self.suspended[call.work.function] -= 1
             self.take_slot(call)
 
     # -- the callers ------------------------------------------------------------------------------
@@ -265,3 +299,16 @@ class Machine:
         if len(seen) != work.count or work.error:
             self.ledger.violate("truncated_stream", f"{call} had {len(seen)} of {work.count} items")
         self.ledger.end(call, "ok")
+
+
+def _outcome(call: Call, reply: Message) -> Message | Exception:
+    """Return the planned error of a call if there is one, or else its reply."""
+    if call.work.error:
+        return (ListedError if call.work.error == "listed" else UnlistedError)(call.number)
+    return reply
+
+
+def _unwrap(outcome: Message | Exception) -> Message:
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome

@@ -31,7 +31,8 @@ class Work:
     read_delay: float = 0
     read_limit: float = math.inf  # The caller leaves the block after this many results.
     nested: tuple[tuple[str, Work], ...] = ()  # The calls that the function makes.
-    holds_lock: bool = False
+    holds_lock: bool = False  # The cluster's, during the nested calls.
+    uses_pool: bool = False  # Likewise, but a connection of its worker's pool.
 
 
 @dataclass(frozen=True)
@@ -57,15 +58,21 @@ class Plan:
     latency: float
     threads: bool = False
     uses_locks: bool = False
+    batch: int | None = None  # Of the function "g".
+    pool_size: int = 1  # Of each worker. A pool of one is a local lock.
     change: str = "none"  # A key of `CHANGES`. A worker that restarts has the new version.
     upgraded: tuple[str, ...] = ()  # The workers that have the new version from the start.
     drain_grace: float = 3600
-    max_idle: float = 4  # Seconds for which a call may wait while a worker has a free slot.
+    max_idle: float = 1  # Seconds for which a call may wait while a worker has a free slot.
     steps: tuple[Step, ...] = ()
 
     @property
     def nodes(self) -> tuple[str, ...]:
         return self.callers + self.workers
+
+    def max_running(self, function: str) -> int:
+        """Return how many calls of a function one worker can run concurrently."""
+        return self.limits[function] * (self.batch or 1 if function == "g" else 1)
 
 
 def names(prefix: str, count: int) -> tuple[str, ...]:
@@ -101,6 +108,8 @@ class RandomPlanner:
             latency=0 if threads else pick([0, 0, 1, 1, 4, 20]) * TICK,
             threads=threads,
             uses_locks=rng.random() < 0.15 and not threads,
+            batch=pick([None, None, 1, 3, 8]),
+            pool_size=pick([1, 2]),
             change=pick(list(CHANGES)[1:]) if is_mixed else "none",
             upgraded=tuple(name for name in workers if rng.random() < 0.4),
         )
@@ -119,6 +128,8 @@ class RandomPlanner:
                 )
         elif rng.random() < 0.3:
             steps += self.flood()
+        elif rng.random() < 0.3:
+            steps += self.steady_load()
         return replace(plan, steps=tuple(sorted(steps, key=lambda step: step.at)))
 
     def moment(self) -> float:
@@ -162,6 +173,23 @@ class RandomPlanner:
             for _ in range(30)
         ]
 
+    def steady_load(self) -> list[Step]:
+        """Call one function at about its capacity. Each node has a timeout of its own."""
+        plan, rng = self.plan, self.rng
+        function = self.pick("fg")
+        seconds = self.pick([0.5, 0.8, 1.5]) * len(plan.workers) * plan.limits[function] / 8
+        work = Work(function, seconds=TICK if plan.threads else min(seconds, 2) // TICK * TICK)
+        timeouts = {node: self.pick([0.5, 1.5, 3, 8, math.inf]) for node in plan.nodes}
+        return [
+            Step(
+                rng.randrange(int(FAULT_SECONDS / TICK)) * TICK,
+                "run",
+                node,
+                work=replace(work, timeout=timeouts[node]),
+            )
+            for node in rng.choices(plan.nodes, k=8 * FAULT_SECONDS)
+        ]
+
     def make_call(self, depth: int, function: str | None = None) -> tuple[str, Work]:
         plan, rng, pick = self.plan, self.rng, self.pick
         action = pick(["run"] * 5 + ["run_many"] * 2 + ["stream"] * (0 if function else 2))
@@ -187,4 +215,8 @@ class RandomPlanner:
         holds_lock = plan.uses_locks and work.function == "f" and rng.random() < 0.5
         only = "f" if holds_lock else None
         nested = tuple(self.make_call(depth + 1, only) for _ in range(rng.randint(1, 2)))
-        return action, replace(work, nested=nested, holds_lock=holds_lock, count=min(work.count, 3))
+        work = replace(work, nested=nested, holds_lock=holds_lock, count=min(work.count, 3))
+        if depth or rng.random() < 0.5:
+            return action, work
+        # Calls that wait for the pool can fill all slots. Only a timeout ends that deadlock.
+        return action, replace(work, uses_pool=True, timeout=min(work.timeout, 15))

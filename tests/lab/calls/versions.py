@@ -22,6 +22,10 @@ class ListedError(Exception):
     pass
 
 
+class UnlistedError(Exception):
+    pass
+
+
 def original(request: Message, cents: int = 0): ...
 def inserted(request: Message, fee: int = 0, cents: int = 0): ...
 def reordered(request: Message, cents: int = 0, fee: int = 0): ...

@@ -19,6 +19,8 @@ from tests.lab.calls.plan import Plan, Step
 
 SETTLE_SECONDS = 600  # After that, a call that has not ended counts as hung.
 MAX_TASK_STEPS = 3_000_000  # More than this is a livelock.
+# Workers log the errors of their functions, arguments that do not fit, and summaries of both.
+PLANNED_ERRORS = ("UnlistedError", "but the caller has", "were not logged")
 
 
 class World:
@@ -140,7 +142,9 @@ class ErrorLogGuard(logging.Handler):
         self.ledger = ledger
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.ledger.violate("error_log", self.format(record))
+        text = self.format(record)
+        if not any(phrase in text for phrase in PLANNED_ERRORS):
+            self.ledger.violate("error_log", text)
 
 
 class LivelockGuard(trio.abc.Instrument):
