@@ -9,26 +9,13 @@ import trio
 
 from tests.support.ports import free_port
 
-DEFAULT_BENCHMARKS = ("dial", "mesh", "heal", "messages", "calls")
-LONG_BENCHMARKS = (
-    "absence",
-    "crowd",
-    "functions",
-    "jobs",
-    "merge",
-    "names",
-    "page",
-    "pods",
-    "starved",
-    "streams",
-    "utilization",
-)
+DEFAULT_BENCHMARKS = ("dial", "mesh", "heal", "messages")
+LONG_BENCHMARKS = ("absence", "crowd", "pods", "starved")
 """These run only when they are named."""
 ENTRY_POINTS = {
     "absence": ("heal", "absence"),
     "pods": ("crowd", "pods"),
     "starved": ("mesh", "starved"),
-    "utilization": ("jobs_utilization", "main"),
 }
 """(module, function) for benchmarks that are not ``main`` in a module of the same name."""
 
