@@ -9,6 +9,7 @@ import trio
 
 from tests.lab import scenarios
 from tests.lab.calls import calls
+from tests.lab.healing import healing
 from tests.lab.interrupts import interrupts
 from tests.lab.overload import frozen_worker, overload
 from tests.lab.owners import schedules
@@ -19,6 +20,7 @@ WITHOUT_ROOT = {
     "calls": calls,
     "overload": overload,
     "frozen_worker": frozen_worker,
+    "healing": healing,
     "interrupts": interrupts,
     "pairs": pairs,
     "schedules": schedules,
