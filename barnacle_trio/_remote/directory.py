@@ -48,7 +48,7 @@ class Directory:
 
     def servers(self, group: Any, node: str | None) -> list[Pid]:
         """Return the members of a group: on ``node``, or on all nodes if that is None."""
-        members = self._groups.scope(SCOPE).members(group)
+        members = self._groups.scope(SCOPE).counts(group)
         return [pid for pid in members if node is None or pid.node.name == node]
 
     def report_missing(self, definition: Definition, node: str | None) -> NotServedError | None:

@@ -39,7 +39,7 @@ class LegacyStreamServers:
         """Reply to a job with ``{ok, Server}``, or with ``{error, busy}`` to leave it queued."""
         async with self._poll_lock:
             if trio.current_time() >= self._loads_expire_at:
-                members = self._scope.members(self.group)
+                members = self._scope.counts(self.group)
                 servers = [pid for pid in members if self._node in (None, pid.node.name)]
                 self._loads = await self._locator.poll(servers)
                 self._loads_expire_at = trio.current_time() + LOAD_MAX_AGE
@@ -47,7 +47,7 @@ class LegacyStreamServers:
         # A legacy server does not say how many slots it has, and never gives a stream back. It
         # probably has a free slot if it is idle, or has fewer streams than all the other servers.
         loads = self._loads
-        queued_nodes = {pid.node for pid in self._scope.members(self._queue_group)}
+        queued_nodes = {pid.node for pid in self._scope.counts(self._queue_group)}
         legacy = [pid for pid in loads if pid.node not in queued_nodes]
         limit = min((loads[pid] for pid in loads if pid.node in queued_nodes), default=math.inf)
 

@@ -31,6 +31,13 @@ class Versions:
 
     def record(self, definition: Definition, worker: Pid, declaration: Declaration) -> None:
         """Store a worker's declaration. Warn once if workers have different functions."""
+        declared = self._declared.get(definition.name, {})
+        is_news = declaration != next(reversed(declared.values()), None)
+        has_departed_workers = len(declared) >= self._groups.scope(SCOPE).node_count
+        if not is_news and not has_departed_workers:  # Then the other workers need no check.
+            declared[worker] = declaration
+            return
+
         declared = self._of_connected_workers(definition)
         declared[worker] = declaration
         self._declared[definition.name] = declared
@@ -53,9 +60,10 @@ class Versions:
     ) -> Exception:
         """Return the error for an unreadable result, which says if its worker has another version.
 
-        Any thread may call this, because `record` replaces the dictionary that it reads.
+        Any thread may call this.
         """
-        difference = _describe_difference(self._declared.get(definition.name, {}), definition, node)
+        declared = self._declared.get(definition.name, {}).copy()
+        difference = _describe_difference(declared, definition, node)
         if not difference:
             return error
 
@@ -68,7 +76,7 @@ class Versions:
         connected = {
             worker
             for prefix in (NAME_PREFIX, STREAM_JOB_PREFIX)
-            for worker in scope.members(queue_group(prefix + definition.name))
+            for worker in scope.counts(queue_group(prefix + definition.name))
         }
         declared = self._declared.get(definition.name, {})
         return {worker: declared[worker] for worker in declared if worker in connected}

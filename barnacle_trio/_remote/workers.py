@@ -20,8 +20,8 @@ async def find_workers(host: Host, function: object) -> list[NodeName]:
     scope = host.groups.scope(SCOPE)
     await scope.wait_for_discovery()
 
-    serving = {pid.node for pid in scope.members(group)}
-    draining = {pid.node for pid in scope.members(DRAINING_GROUP)}
+    serving = {pid.node for pid in scope.counts(group)}
+    draining = {pid.node for pid in scope.counts(DRAINING_GROUP)}
     return sorted(NodeName(node.name) for node in serving - draining)
 
 
