@@ -101,6 +101,9 @@ class ContextManagerProxy(NeedsAsyncWith, SingleUse):
         failure = await self._exit_trio_block(cancel=was_interrupted)
         if failure is not None and failure is not error:
             raise failure
+        # The block's exception has passed through this object's frames, and would form a cycle.
+        self._block_error = None
+        del self._trio_done
 
     async def _run_trio_block(self) -> None:
         async with self._manager as value:

@@ -98,7 +98,7 @@ class GuestRun:
         done: asyncio.Future[_T | None] = self.loop.create_future()
         caller = asyncio.current_task(self.loop)
 
-        async def run_function() -> None:
+        async def run_function(done: asyncio.Future[_T | None]) -> None:
             if caller is not None:
                 proxied_task.set((trio.lowlevel.current_task(), caller))
 
@@ -112,9 +112,10 @@ class GuestRun:
                 done.set_result(value)
             finally:
                 proxied_task.set(None)  # break the reference cycle between the task and its context
+                del done  # and the one between an exception and this frame
 
         try:
-            self._nursery.start_soon(run_function)  # It inherits the caller's context variables.
+            self._nursery.start_soon(run_function, done)  # It inherits the caller's context.
         except RuntimeError:  # The run is ending.
             done.set_exception(_closed_error())
         return done
@@ -148,7 +149,11 @@ class GuestRun:
             if done.exception() is None and not scope.cancelled_caught:
                 on_unclaimed(done.result())  # type: ignore[arg-type]
             raise
-        return done.result()  # type: ignore[return-value]
+
+        try:
+            return done.result()  # type: ignore[return-value]
+        finally:
+            del done  # An exception would form a cycle with this frame, and keep the arguments.
 
 
 def _without_trio_cancelled(error: BaseException) -> BaseException:
