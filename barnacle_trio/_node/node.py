@@ -401,7 +401,8 @@ class Node:
 
         Pass a remote function and its arguments. The stream waits in the same queue as calls, and
         takes the first free slot on any worker. Errors are those of `run`. A ``timeout`` covers the
-        whole stream, and ``retries`` apply only until the first item has arrived.
+        whole stream, but whatever has arrived in time can still be read. ``retries`` apply only
+        until the first item has arrived, and only that item proves that the generator has started.
 
         The form ``stream(dest, argument)`` reads from `serve_stream`, and passes any term without
         conversion. ``dest`` is ``(name, node)``, the server's pid, a `GlobalName`, or just the

@@ -139,7 +139,8 @@ class Call:
 
     def cancel(self) -> None:
         if self._end_span(None):
-            self.caller.statistics.record_cancellation(self.definition)
+            with self.caller.outcomes_lock:
+                self.caller.statistics.record_cancellation(self.definition)
 
     def __enter__(self) -> Self:
         return self
@@ -150,7 +151,8 @@ class Call:
 
     def _end(self, error: Exception | None) -> None:
         if self._end_span(error):
-            self.caller.statistics.record_outcome(self.definition, error)
+            with self.caller.outcomes_lock:
+                self.caller.statistics.record_outcome(self.definition, error)
 
     def _end_span(self, error: Exception | None) -> bool:
         """End the span and return True, unless the call has ended before."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -98,9 +99,18 @@ class CallRoute:
                 await trio.sleep(delay)
                 delay = min(2 * delay, MAX_REDIAL_DELAY)
                 if any(submitter.waiting for submitter in self._submitters.values()):
-                    with suppress(ConnectError):
-                        await self._caller.host.connect_peer(node)
+                    await self._dial(node)
         self._is_redialling = False
+
+    async def _dial(self, node: NodeName) -> None:
+        try:
+            await self._caller.host.connect_peer(node)
+        except ConnectError:
+            return
+        except Exception as error:  # From ``allow=``, for example. It must not crash the node.
+            self._caller.host.check_open()
+            for submitter in self._submitters.values():
+                submitter.shed_waiting(error)
 
     def close(self) -> None:
         for submitter in self._submitters.values():
@@ -115,6 +125,8 @@ class Caller:
         self.host = host
         self.limits = host.processes.signals.limits
         self.statistics = statistics
+        # The threads of blocking clients count their own calls. A finalizer can end one, too.
+        self.outcomes_lock = threading.RLock()
         self.directory = Directory(host.groups, self.is_connected)
         self._routes: dict[NodeName | None, CallRoute] = {}
 

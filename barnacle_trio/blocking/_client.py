@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError, PeerUnreachable
+from barnacle_trio._client.node import ClientSettings
+from barnacle_trio._errors import PeerUnreachable
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName, is_valid_host
+from barnacle_trio._names import NodeName
 from barnacle_trio._node.open import MAX_MESSAGE
 from barnacle_trio._remote.call import Call
 from barnacle_trio._remote.function import RemoteFunction, definition_of
-from barnacle_trio._strategy import AnyStrategy, check_strategy
+from barnacle_trio._strategy import AnyStrategy
 from barnacle_trio._util.blocks import SyncBlock
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
@@ -26,7 +27,7 @@ from ._call import BlockingJob
 from ._feeder import open_many
 from ._loop import LoopPerProcess
 from ._operation import Loop, run_blocking
-from ._session import ClientSettings, Session, open_session
+from ._session import Session, open_session
 from ._stream import open_stream
 
 if TYPE_CHECKING:
@@ -46,7 +47,8 @@ class Client:
     child. It ends with its ``with`` block, with `close`, when it is garbage-collected, or at exit.
 
     Ctrl-C cancels the call that is waiting, and the client stays usable. Calls run with the
-    caller's context variables, so they continue its OpenTelemetry trace.
+    caller's context variables, so they continue its OpenTelemetry trace. The caller's thread
+    converts arguments, results and exceptions.
 
     The environment is read at the first call. The erl flags apply as in `open_node`.
 
@@ -79,14 +81,6 @@ class Client:
         connect_timeout: float = 10.0,
         max_message: int = MAX_MESSAGE,
     ) -> None:
-        if strategy is not None:
-            check_strategy(strategy)
-        if host is not None and not is_valid_host(str(host)):
-            raise ConfigurationError(
-                f"host must be an IP address or a host name, got {safe_repr(host)}"
-            )
-        check_seconds("connect_timeout", connect_timeout)
-
         settings = ClientSettings(
             strategy=strategy,
             cookie=cookie,
@@ -143,8 +137,9 @@ class Client:
                     save(job.argument, job.result)
 
         ``arguments`` is read in the thread that iterates over ``done``, while that waits for a
-        result. So it may block, or be bound to that thread. Leaving the block cancels the
-        unfinished calls. Iterating can raise `ClusterUnreachable`.
+        result. So it may block, or be bound to that thread. It is read ahead by what fills the
+        workers' slots and batches twice, and one more for each result, up to 1,000. Leaving the
+        block cancels the unfinished calls. Iterating can raise `ClusterUnreachable`.
         """
         return SyncBlock(open_many(self._loop, function, arguments))
 

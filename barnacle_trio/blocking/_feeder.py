@@ -93,11 +93,7 @@ class _ThreadFeeder(CallFeeder):
 
         A script that stops early loses the arguments that were taken, so the lead starts small.
         """
-        return (
-            max(2 * self._submitter._dispatcher.roster.slots, 1)
-            + self._read_results
-            - self._open_jobs
-        )
+        return max(2 * self._submitter.slots, 1) + self._read_results - self._open_jobs
 
     def result_read(self, size: int) -> None:
         self._read_results += 1

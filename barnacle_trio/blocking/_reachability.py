@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import trio
 
+from barnacle_trio._client.node import REFRESH_INTERVAL
 from barnacle_trio._errors import (
     CookieRejected,
     DiscoveryError,
@@ -24,8 +25,6 @@ from barnacle_trio._util.sockets import is_local
 if TYPE_CHECKING:
     from barnacle_trio import Barnacle, PeerStatus
 
-# Seconds between discovery rounds while calls are waiting for a connection.
-REFRESH_INTERVAL = 1.0
 # Seconds for which a node that does not answer its dial can delay the first list of workers.
 FIRST_ROUND_TIMEOUT = 2.0
 MAX_DESCRIBED_PEERS = 10
