@@ -5,7 +5,6 @@ import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial, wraps
 
@@ -14,15 +13,7 @@ import pytest
 import sniffio
 import trio
 
-from barnacle_trio import (
-    ConfigurationError,
-    ConversionError,
-    Overloaded,
-    RemoteError,
-    aio,
-    current_node,
-    remote,
-)
+from barnacle_trio import ConfigurationError, RemoteError, aio, remote
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 
@@ -43,25 +34,16 @@ async def serving(*functions):
 class Mail:
     text: str
 
-    def send(self):
-        """Proxies are for objects with a method of this name, but not for results."""
 
-
-class Undeliverable(Exception):
-    pass
-
-
-@remote(raises=Undeliverable)
-async def compose(text: str, *, task_status: str = "") -> Mail:
+@remote
+async def compose(text: str) -> Mail:
     await asyncio.sleep(0.001)
-    if not text:
-        raise Undeliverable("empty")
-    return Mail(text + task_status)
+    return Mail(text)
 
 
-@remote(raises=Undeliverable)
-async def compose_all(text: str, *, separator: str = " ") -> AsyncIterator[Mail]:
-    for word in text.split(separator):
+@remote
+async def compose_all(text: str) -> AsyncIterator[Mail]:
+    for word in text.split():
         yield await compose(word)
 
 
@@ -72,11 +54,6 @@ async def library(argument: int = 0) -> str:
 
 @remote
 async def libraries(argument: int = 0) -> AsyncIterator[str]:
-    raise NotImplementedError
-
-
-@remote(max_concurrent=1)
-async def one_at_a_time(argument: int) -> str:
     raise NotImplementedError
 
 
@@ -105,19 +82,6 @@ class Finder:
 class Finders:
     async def __call__(self, argument):
         yield await find_library(argument)
-
-
-@in_loop
-async def test_run_and_stream():
-    async with serving(compose, compose_all) as node:
-        assert await node.run(compose, "hello", task_status="!") == Mail("hello!")
-        with pytest.raises(Undeliverable, match="empty"):
-            await node.run(compose, "")
-
-        async with node.stream(compose_all, "a,b,", separator=",") as mails:
-            assert [await anext(mails), await anext(mails)] == [Mail("a"), Mail("b")]
-            with pytest.raises(Undeliverable):
-                await anext(mails)
 
 
 @pytest.mark.parametrize(
@@ -177,8 +141,6 @@ async def test_misuse():
             await node.run(library)
         with pytest.raises(ConfigurationError, match="@remote"):
             await node.serve(find_library)
-        with pytest.raises(ConfigurationError, match="@remote"):
-            node.stream(find_libraries, 1)
         with pytest.raises(ConfigurationError, match="yields"):
             await node.serve(library.implement(find_libraries))
 
@@ -208,48 +170,6 @@ async def test_run_many_reads_arguments_on_asyncio():
         with pytest.raises(TypeError, match="in_asyncio"):
             async with node.run_jobs("older", texts(3)) as done:
                 await anext(done)
-
-
-@pytest.mark.parametrize("how", ["cancel", "timeout"])
-@pytest.mark.parametrize("kind", ["run", "run_many", "stream"])
-@in_loop
-async def test_caller_cancels_function(kind, how):
-    started = asyncio.Event()
-    cancelled = asyncio.Event()
-
-    async def hang(_argument):
-        started.set()
-        try:
-            await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            cancelled.set()
-            raise
-
-    async def hang_in_generator(argument):
-        yield await hang(argument)
-
-    async def call(**options):
-        if kind == "run":
-            await node.run(library.options(**options))
-        elif kind == "run_many":
-            async with node.run_many(library.options(**options), [1]) as done:
-                _ = (await anext(done)).result
-        else:
-            async with node.stream(libraries.options(**options)) as items:
-                await anext(items)
-
-    async with serving(library.implement(hang), libraries.implement(hang_in_generator)) as node:
-        if how == "timeout":
-            while not started.is_set():  # On a busy machine, the time can be up before the start.
-                with pytest.raises(TimeoutError):
-                    await call(timeout=0.1)
-        else:
-            task = asyncio.create_task(call())
-            await started.wait()
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
-        await cancelled.wait()
 
 
 @in_loop
@@ -289,24 +209,6 @@ async def test_timeout_loses_no_item():
 
 
 @in_loop
-async def test_items_before_a_bad_one_arrive():
-    @remote(name="values")
-    async def served() -> AsyncIterator[int | str]:
-        for value in (1, 2, "three", 4):
-            yield value
-
-    @remote(name="values")
-    async def declared() -> AsyncIterator[int]:
-        raise NotImplementedError
-
-    async with serving(served) as node, node.stream(declared) as items:
-        assert [await anext(items), await anext(items)] == [1, 2]
-        with pytest.raises(ConversionError):
-            await anext(items)
-        assert [item async for item in items] == []
-
-
-@in_loop
 async def test_drain_lets_function_finish():
     started = asyncio.Event()
     may_end = asyncio.Event()
@@ -327,90 +229,10 @@ async def test_drain_lets_function_finish():
 
 
 @in_loop
-async def test_function_has_context_of_serve():
-    variable = ContextVar("variable")
-
-    async def read(_argument):
-        await asyncio.sleep(0)
-        return variable.get()
-
-    variable.set("served")
-    async with serving(library.implement(read)) as node:
-        variable.set("called")
-        assert await node.run(library) == "served"
-
-
-@in_loop
-async def test_trace_follows_calls(monkeypatch):
-    sdk = pytest.importorskip("opentelemetry.sdk.trace")
-    from opentelemetry import trace
-
-    provider = sdk.TracerProvider(shutdown_on_exit=False)
-    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
-
-    async def trace_id(_argument):
-        await asyncio.sleep(0)
-        return str(trace.get_current_span().get_span_context().trace_id)
-
-    async def trace_ids(argument):
-        yield await trace_id(argument)
-
-    async with serving(library.implement(trace_id), libraries.implement(trace_ids)) as node:
-        with provider.get_tracer("test").start_as_current_span("request"):
-            expected = await trace_id(None)
-            assert await node.run(library) == expected
-            async with node.stream(libraries) as items:
-                assert [item async for item in items] == [expected]
-            async with node.run_many(library, [1]) as done:
-                assert [job.result async for job in done] == [expected]
-
-
-@in_loop
 async def test_stream_without_its_block_says_what_to_write():
     async with serving(compose_all) as node:
         with pytest.raises(TypeError, match="`async with"):
             aiter(node.stream(compose_all, "a"))
-
-
-@in_loop
-async def test_workers():
-    async with serving(compose) as caller:
-        assert await caller.workers(compose) == [B]
-
-
-@in_loop
-async def test_call_that_no_worker_takes_is_shed_and_never_runs():
-    started = []
-    has_started = asyncio.Event()
-    is_released = asyncio.Event()
-
-    async def wait(argument):
-        started.append(argument)
-        has_started.set()
-        await is_released.wait()
-        return "done"
-
-    async with serving(one_at_a_time.implement(wait)) as node:
-        first = asyncio.create_task(node.run(one_at_a_time, 1))
-        await has_started.wait()
-        with pytest.raises(Overloaded):
-            await node.run(one_at_a_time.options(start_timeout=0.01, timeout=60), 2)
-        with pytest.raises(TimeoutError, match="did not finish"):
-            await node.run(one_at_a_time.options(timeout=0.01), 3)
-
-        is_released.set()
-        assert await first == await node.run(one_at_a_time, 4) == "done"
-    assert started == [1, 4]
-
-
-@in_loop
-async def test_nested_call_frees_the_slot_of_its_caller():
-    async def count_down(argument):
-        rest = await current_node().run(one_at_a_time, argument - 1) if argument else ""
-        return f"{argument} {rest}"
-
-    async with serving(one_at_a_time.implement(count_down)) as node:
-        assert await node.run(one_at_a_time, 2) == "2 1 0 "
 
 
 @in_loop

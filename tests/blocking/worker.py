@@ -6,30 +6,12 @@
 import os
 import sys
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, replace
 
 import trio
 
 from barnacle_trio import TlsOptions, open_node, remote
 
 COOKIE = "a_cookie_for_tests_only"
-
-
-@dataclass
-class Order:
-    item: str
-    price: int
-
-
-class OutOfStock(Exception):
-    pass
-
-
-@remote(raises=(OutOfStock,))
-def discount(order: Order, *, percent: int = 10) -> Order:
-    if order.item == "unicorn":
-        raise OutOfStock(order.item)
-    return replace(order, price=order.price * (100 - percent) // 100)
 
 
 @remote
@@ -56,13 +38,11 @@ async def hang_on(argument: int) -> None:
     await hang()
 
 
-@remote(raises=(OutOfStock,))
-async def count(limit: int, *, fail: bool = False) -> AsyncIterator[str]:
+@remote
+async def count(limit: int) -> AsyncIterator[str]:
     try:
         for number in range(limit):
             yield str(number)
-        if fail:
-            raise OutOfStock("numbers")
     finally:
         print("count ended", flush=True)
 
@@ -75,7 +55,7 @@ async def main(name, *tls_files):
             return {"visible": [*node.nodes.value], "hidden": [*node.hidden_nodes.value]}
 
         with node.expose({("worker", "peers"): peers}):
-            await nursery.start(node.serve, discount, double, worker_pid, hang, hang_on, count)
+            await nursery.start(node.serve, double, worker_pid, hang, hang_on, count)
             print("ready", flush=True)
             await trio.sleep_forever()
 

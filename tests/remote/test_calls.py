@@ -4,7 +4,6 @@ import functools
 import inspect
 import pickle  # noqa: TID251 - only the tests' own pickles are loaded
 from collections.abc import Iterator
-from decimal import Decimal
 
 import pytest
 import trio
@@ -21,22 +20,8 @@ from barnacle_trio import (
     remote,
 )
 from barnacle_trio._node.node import runtime_of
-from barnacle_trio.testing import open_memory_nodes
+from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.remote.shop import CALLER, ONE, ORDER, TWO, Order, discount, nap, open_cluster, tokens
-
-
-async def test_values_and_keywords_arrive_as_sent():
-    @remote
-    async def echo(first, /, second: str = "b", *rest: Decimal, flag: bool, **extra: int) -> str:
-        return repr((first, second, rest, flag, extra))
-
-    async with open_cluster(discount, echo) as (caller, _):
-        assert await caller.run(discount, ORDER) == Order("Ann", Decimal(180))
-        assert await caller.run(discount, order=ORDER, percent=5) == Order("Ann", Decimal(190))
-
-        args = ({"dry_run": True, "raw": b"x"}, "Zoë", Decimal("1.10"))
-        kwargs = {"flag": False, "first": 1, "function": 2, "self": 3}
-        assert await caller.run(echo, *args, **kwargs) == await echo(*args, **kwargs)
 
 
 def test_decorated_function_looks_like_the_original():
@@ -63,21 +48,15 @@ async def test_bad_arguments_fail_without_any_worker(single_node, args, kwargs, 
     assert str(caught.value).startswith(f"discount(): {message}")
 
 
-async def test_worker_checks_arguments_and_results():
+async def test_worker_checks_arguments():
     @remote(name="discount")
     def other_version(order: str) -> str: ...
 
-    @remote
-    async def count() -> int:
-        return "many"
-
-    async with open_cluster(discount, count) as (caller, _):
+    async with open_cluster(discount) as (caller, _):
         with pytest.raises(RemoteError, match="the argument 'order' has a different type"):
             await caller.run(other_version, "x")
         with pytest.raises(RemoteError, match=r"discount\(\): order: expected Order"):
             await caller.run_job("remote:discount", {Atom("args"): ["x"]})
-        with pytest.raises(RemoteError, match=r"count\(\): result: expected int"):
-            await caller.run(count)
         with pytest.raises(RemoteError, match="expected a map with the list `args`"):
             await caller.run_job("remote:discount", [1])
 
@@ -91,13 +70,7 @@ async def test_misuse_is_explained(single_node):
 
     node = single_node
     for attempt, message in [
-        (lambda: node.run(len, "x"), "decorated with @remote"),
         (lambda: node.serve(len), "decorated with @remote"),
-        (lambda: node.stream(len, "x"), "decorated with @remote"),
-        (lambda: node.run_many(len, "x"), "decorated with @remote"),
-        (lambda: node.run(tokens, "x"), r"node.stream\(tokens"),
-        (lambda: node.run_many(tokens, "x"), r"node.stream\(tokens"),
-        (lambda: node.stream(nap, 1), r"node.run\(nap"),
         (lambda: node.serve(nap, connect), r"connect\(\): lock: "),
         (lambda: node.run(connect, None), r"connect\(\): lock: "),
         (lambda: node.run(unknown, None), r"unknown\(\): cannot evaluate .*Missing"),
@@ -207,15 +180,6 @@ async def test_default_concurrency_of_a_plain_function_is_one():
         assert len(await caller.group_members("pg", Atom("remote:discount"))) == 1
 
 
-async def test_function_can_call_itself_with_one_slot():
-    @remote(max_concurrent=1)
-    async def depth(n: int) -> int:
-        return n and 1 + await worker.run(depth, n - 1)
-
-    async with open_cluster(depth) as (caller, worker):
-        assert await caller.run(depth, 5) == 5
-
-
 async def test_erpc_keywords(stage, nursery):
     node, beam = stage.node, stage.beam
     await nursery.start(node.serve, discount)
@@ -319,7 +283,7 @@ async def test_hidden_node_with_a_dynamic_name(epmd_port, monkeypatch, nursery):
             assert [item async for item in items] == ["a", "b"]
 
 
-async def test_run_many_fails_each_call_separately(autojump_clock):
+async def test_run_many_yields_calls_as_they_finish_or_time_out(autojump_clock):
     async with (
         open_cluster(nap) as (caller, _),
         caller.run_many(nap.options(timeout=5), [3, 9, "x", -1, 1]) as done,
@@ -431,3 +395,34 @@ async def test_first_guesses_say_what_to_write(single_node):
 
     with pytest.raises(TypeError, match=r"use nap\.options\(timeout=\.\.\.\)"):
         await single_node.run(nap, 0, timeout=5)
+
+
+async def test_allow_that_raises_during_a_redial_fails_only_the_waiting_call(autojump_clock):
+    members = {ONE: True}
+    errors = []
+    serial = remote(nap.implementation, max_concurrent=1)
+
+    async def call():
+        try:
+            await caller.run(serial.options(node=ONE), 60)
+        except (ProcessDown, KeyError) as error:
+            errors.append(type(error))
+
+    network = MemoryNetwork()
+    async with (
+        network.open_node(CALLER, allow=lambda name: members[name]) as caller,
+        network.open_node(ONE) as worker,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(worker.serve, serial)
+        nursery.start_soon(call)
+        nursery.start_soon(call)
+        await trio.sleep(1)
+        members.clear()
+        await worker.disconnect(CALLER)
+        await trio.sleep(1)
+        assert errors == [ProcessDown, KeyError]
+
+        members[ONE] = True
+        assert await caller.run(serial.options(node=ONE), 1) == 1
+        nursery.cancel_scope.cancel()

@@ -333,6 +333,18 @@ async def test_legacy_workers_get_streams(autojump_clock, nursery, legacy_count)
     assert sleeper.starts == {10: 0, 11: 0}
 
 
+async def test_legacy_worker_delivers_only_what_has_arrived_in_time(autojump_clock, nursery):
+    sleeper = Sleeper()
+    async with open_memory_nodes(CALLER, ONE) as (caller, worker):
+        await nursery.start(sleeper.serve_as_legacy, worker)
+        async with caller.stream(sleeper.function.options(node=ONE, timeout=5), 7) as items:
+            await trio.sleep(10)
+            assert await anext(items) == 0
+            with pytest.raises(TimeoutError):
+                await anext(items)
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize("first", [(100, 5), (5, 100)])
 async def test_stream_takes_the_first_free_slot_beside_a_legacy_worker(
     autojump_clock, nursery, first

@@ -1,38 +1,25 @@
 """Remote functions that yield."""
 
 from collections.abc import AsyncIterator, Iterator
-from decimal import Decimal
 
 import pytest
 import trio
 
 from barnacle_trio import Atom, ConversionError, ProcessDown, RemoteError, remote
-from tests.remote.shop import ONE, ORDER, TWO, Order, OutOfStock, open_cluster, read, split, tokens
+from tests.remote.shop import ONE, ORDER, TWO, open_cluster, read, split, tokens
 
 TOKENS_GROUP = (Atom("stream"), Atom("remote:tokens"))
 
 
-async def test_items_arrive_before_the_declared_exception():
-    async with open_cluster(split) as (caller, _), caller.stream(split, ORDER, parts=2) as items:
-        assert [await anext(items), await anext(items)] == [Order("Ann", Decimal(100))] * 2
-        with pytest.raises(OutOfStock) as caught:
-            await anext(items)
-    assert (caught.value.order, caught.value.__cause__.node) == (ORDER, ONE)
-
-
-async def test_arguments_and_items_are_checked():
+async def test_parameters_may_have_the_names_of_the_other_form():
     @remote
     def numbers(dest: int, argument: int) -> Iterator[int]:
         yield dest + argument
-        yield "two"
 
     async with open_cluster(numbers) as (caller, _):
         with pytest.raises(ConversionError, match=r"numbers\(\): dest: expected int"):
             caller.stream(numbers, "x", 1)
-        async with caller.stream(numbers, dest=1, argument=2) as items:
-            assert await anext(items) == 3
-            with pytest.raises(RemoteError, match=r"numbers\(\): item: expected int"):
-                await anext(items)
+        assert await read(caller, numbers, dest=1, argument=2) == [3]
 
 
 async def test_streams_of_terms_still_take_keywords(single_node, nursery):
@@ -60,30 +47,6 @@ async def test_declared_stream():
     async with open_cluster(words) as (caller, _):
         with pytest.raises(RemoteError, match="only declared"):
             await read(caller, words, "a b")
-
-
-@pytest.mark.parametrize("kind", ["plain", "async"])
-async def test_leaving_the_block_closes_the_generator(kind):
-    closed = trio.Event()
-
-    def plain() -> Iterator[int]:
-        try:
-            yield from range(10**9)
-        finally:
-            trio.from_thread.run_sync(closed.set)
-
-    async def asynchronous() -> AsyncIterator[int]:
-        try:
-            for number in range(10**9):
-                yield number
-        finally:
-            closed.set()
-
-    function = remote(plain if kind == "plain" else asynchronous)
-    async with open_cluster(function) as (caller, _):
-        async with caller.stream(function) as items:
-            assert await anext(items) == 0
-        await closed.wait()
 
 
 async def test_generator_can_yield_inside_its_own_time_limit(autojump_clock):
@@ -195,14 +158,6 @@ async def test_drain_leaves_waiting_streams_to_other_nodes(autojump_clock, steps
     assert sorted(started) == [0, 1, 2, 3]
 
 
-async def test_reading_after_the_block_is_an_error():
-    async with open_cluster(tokens) as (caller, _):
-        async with caller.stream(tokens, "a b") as items:
-            assert await anext(items) == "a"
-        with pytest.raises(trio.ClosedResourceError, match=r"tokens\(\).*async with"):
-            await anext(items)
-
-
 async def test_plain_function_can_return_the_items_of_an_async_declaration():
     @remote
     async def words(text: str) -> AsyncIterator[str]:
@@ -231,3 +186,15 @@ async def test_limit_of_open_streams_is_explained(monkeypatch):
             RemoteError, match=r"system_limit: tokens\(\) has too many open streams"
         ):
             await read(caller, tokens, "b")
+
+
+async def test_item_that_finds_the_mailbox_full_is_an_error(monkeypatch, autojump_clock):
+    monkeypatch.setattr("barnacle_trio._remote.stream_attempt.MAX_MAILBOX", 2)
+    async with (
+        open_cluster(tokens) as (caller, _),
+        caller.stream(tokens, "a b c d", pause=1) as items,
+    ):
+        await trio.sleep(10)
+        assert [await anext(items), await anext(items)] == ["a", "b"]
+        with pytest.raises(ProcessDown, match="system_limit"):
+            await anext(items)

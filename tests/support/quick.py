@@ -26,6 +26,7 @@ REAL_TIME_MODULES = (
     "tests/project/test_elixir.py",
     "tests/project/test_examples.py",
     "tests/project/test_tutorial.py",
+    "tests/remote/test_clients.py",
     "tests/remote/test_simulation.py",
     "tests/strategies/test_conformance.py",
     "tests/strategies/test_dns_options.py",
