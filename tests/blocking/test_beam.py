@@ -20,6 +20,8 @@ from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.process import until
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 ECHO_SERVER = """
 Echo = spawn(fun Loop() ->
   receive

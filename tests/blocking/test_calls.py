@@ -17,6 +17,8 @@ from barnacle_trio.testing import open_client
 from tests.blocking.worker import COOKIE, count, double, hang_on
 from tests.support.beam import unique
 
+pytestmark = pytest.mark.real_time
+
 
 def test_first_list_of_workers_is_complete(start_worker, client):
     names = sorted(start_worker().name for _ in range(2))

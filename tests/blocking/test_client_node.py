@@ -11,6 +11,8 @@ from barnacle_trio._strategy import SERVE_MODE, ServeMode
 from tests.blocking.worker import COOKIE, double
 from tests.support.beam import unique
 
+pytestmark = pytest.mark.real_time
+
 
 async def test_hidden_nodes_with_unique_names_call_a_worker(client_env, nursery):
     async with (

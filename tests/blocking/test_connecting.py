@@ -27,6 +27,8 @@ from tests.support.platforms import needs_loopback_addresses
 from tests.support.ports import EPMD_PORT
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 
 def explanation(strategy, *, cookie=COOKIE, connect_timeout=1.5, **options):
     """Return the message of a client that cannot connect, once discovery and dials have ended."""

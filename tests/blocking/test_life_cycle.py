@@ -15,6 +15,8 @@ from tests.blocking.worker import COOKIE, count, double, hang, hang_on
 from tests.support.platforms import needs_posix
 from tests.support.process import WAIT_TIMEOUT, send_signal
 
+pytestmark = pytest.mark.real_time
+
 PRELUDE = """
 import atexit, os, sys, threading, time, warnings
 from barnacle_trio import blocking

@@ -1,10 +1,13 @@
 """When a client gives up the calls that wait for a connection."""
 
+import pytest
 import trio
 
 from barnacle_trio import epmd, open_barnacle
 from barnacle_trio.blocking._reachability import Reachability
 from barnacle_trio.testing import MemoryNetwork
+
+pytestmark = pytest.mark.real_time
 
 CLIENT, WORKER = "client@127.0.0.1", "worker@127.0.0.1"
 

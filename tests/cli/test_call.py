@@ -35,6 +35,8 @@ from tests.support.cli_lab import (
 )
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 async def worker():

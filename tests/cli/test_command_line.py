@@ -24,6 +24,8 @@ from tests.support.platforms import WINDOWS, needs_posix, set_home
 from tests.support.ports import free_port
 from tests.support.process import ProgramResult
 
+pytestmark = pytest.mark.real_time
+
 COMMANDS = ("demo", "run", "ping", "status", "watch", "page", "names", "discover", "epmd")
 
 

@@ -31,6 +31,8 @@ from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT
 from tests.support.tls_lab import YESTERDAY, Lab
 
+pytestmark = pytest.mark.real_time
+
 PEER = NodeName("bob@127.0.0.1")
 
 

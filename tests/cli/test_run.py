@@ -32,6 +32,8 @@ from tests.support.platforms import needs_linux, posix_signal
 from tests.support.process import until
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 
 def run(name, *more, poll_interval=0.2, **options):
     """Run a node with JSON output and a short poll interval."""

@@ -44,6 +44,8 @@ from tests.support.process import STOP_SIGNAL, run_program, send_signal, until, 
 from tests.support.programs import require_hosts
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 MODULE = served.__name__
 TOKEN = "t" * 32
 LOOPS = ["trio", "asyncio"]

@@ -20,6 +20,8 @@ from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, output, running
 from tests.support.platforms import posix_signal
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def epmd_port(port, monkeypatch):

@@ -11,6 +11,8 @@ from tests.support.cluster_lab import has, open_nodes, sees
 from tests.support.process import until
 from tests.support.scale import count_open_sockets
 
+pytestmark = pytest.mark.real_time
+
 
 class LeakCheck:
     """Detects sockets and tasks that were created after this object."""

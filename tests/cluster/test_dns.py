@@ -3,6 +3,7 @@
 Like pods, all nodes listen on the same port, each at its own loopback address.
 """
 
+import pytest
 import trio
 
 from barnacle_trio import (
@@ -21,6 +22,8 @@ from tests.support.cluster_lab import has
 from tests.support.dns_server import open_dns_server, resolver_for
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.ports import free_port
+
+pytestmark = pytest.mark.real_time
 
 PODS = "empty.test"
 """This name exists even without addresses, so a query returns an empty result, not an error."""

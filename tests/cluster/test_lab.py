@@ -15,6 +15,8 @@ from tests.support.cluster_history import Fault, History, choose_cut
 from tests.support.process import WAIT_TIMEOUT
 from tests.support.programs import require_program, skip_missing
 
+pytestmark = pytest.mark.real_time
+
 BATCHES = {
     "partitions": [partial(scenarios.partition, heals=1), scenarios.one_way],
     "bad networks": [

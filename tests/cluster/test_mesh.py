@@ -16,6 +16,8 @@ from tests.support.epmd_lab import real_epmd
 from tests.support.erlang import erlangs, require_erlangs
 from tests.support.process import WAIT_TIMEOUT, until
 
+pytestmark = pytest.mark.real_time
+
 ROUNDS = 2
 NEVER = 3600.0
 """A poll interval so long that only the redialling of lost peers can heal the mesh."""

@@ -5,6 +5,8 @@ import pytest
 from tests.lab.pairs import pairs
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.slow
 async def test_feature_combinations():

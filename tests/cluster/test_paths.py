@@ -11,6 +11,8 @@ from tests.support.epmd_lab import real_epmd
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.process import run_program, until
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.needs_hosts
 @pytest.mark.slow

@@ -13,6 +13,8 @@ from tests.soak.lives import CYCLES, run_in_subprocess
 from tests.soak.story import DAY, soak
 from tests.support.scale import LONG, scaled
 
+pytestmark = pytest.mark.real_time
+
 SHORT_CYCLE_COUNTS = {"memory_starts": 40, "memory_cuts": 20, "real_starts": 15, "real_cuts": 10}
 
 

@@ -27,6 +27,8 @@ from tests.support.platforms import (
 from tests.support.ports import free_port
 from tests.support.process import INTERRUPTED, KILL_SIGNAL, PYTHON, WAIT_TIMEOUT, run_program, until
 
+pytestmark = pytest.mark.real_time
+
 ONE, TWO, THREE = (NodeName(f"{name}@127.0.0.1") for name in ("one", "two", "three"))
 BEAM = "beam@127.0.0.1"
 

@@ -16,6 +16,8 @@ from tests.support.erlang import require_erlangs
 from tests.support.platforms import needs_linux
 from tests.support.process import until
 
+pytestmark = pytest.mark.real_time
+
 ONE, TWO, BEAM = "one@127.0.0.1", "two@127.0.0.1", "beam@127.0.0.1"
 
 

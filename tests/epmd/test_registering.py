@@ -15,6 +15,8 @@ from tests.support.platforms import LIST_LISTENERS
 from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT, until
 
+pytestmark = pytest.mark.real_time
+
 ONE, TWO = NodeName("one@127.0.0.1"), NodeName("two@127.0.0.1")
 TAKEN, REGISTERED = bytes.fromhex("760100000063"), bytes.fromhex("760000001000")
 

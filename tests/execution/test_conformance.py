@@ -21,6 +21,8 @@ from tests.support.memory_pairs import A, B
 from tests.support.platforms import WINDOWS
 from tests.support.process import is_running, until
 
+pytestmark = pytest.mark.real_time
+
 USES = ("call", "job", "batch", "stream")
 PLACES = ("task", "thread", "process", "asyncio")
 

@@ -25,6 +25,8 @@ from tests.support.beam import unique
 from tests.support.platforms import WINDOWS, needs_linux, needs_posix, posix_signal
 from tests.support.process import KILL_SIGNAL, PYTHON, is_running, run_program, until, until_gone
 
+pytestmark = pytest.mark.real_time
+
 if multiprocessing.parent_process() is not None:
     time.sleep(0.5)  # Simulates a module that is slow to import.
 

@@ -27,6 +27,8 @@ from tests.support.beam import unique
 from tests.support.platforms import needs_posix
 from tests.support.process import run_program, send_signal, until
 
+pytestmark = pytest.mark.real_time
+
 where = ContextVar("where", default=None)
 
 

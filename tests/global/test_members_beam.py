@@ -23,6 +23,8 @@ from tests.support.erlang import erlangs, require_erlangs
 from tests.support.process import run_program, until
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 X = Atom("x")
 Y = Atom("y")
 KILL = "exit(global:whereis_name({}), kill)"

@@ -16,6 +16,8 @@ from tests.support.platforms import needs_loopback_addresses
 from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT, until
 
+pytestmark = pytest.mark.real_time
+
 NAME = "py@127.0.0.1"
 PEER = "peer@127.0.0.1"
 WAITING = "is still registered by a node that is shutting down"

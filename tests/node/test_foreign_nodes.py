@@ -31,6 +31,8 @@ from tests.support.platforms import needs_linux
 from tests.support.process import WAIT_TIMEOUT, run_program
 from tests.support.programs import skip_missing
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.mark.parametrize("kind", ["-name", "-sname"])
 async def test_dynamic_beam_node_gets_a_name(erlang, kind):

@@ -14,7 +14,7 @@ from tests.support.kube_fake import open_fake_kube, populate, write_kubeconfig
 from tests.support.platforms import needs_posix
 from tests.support.process import run_program, until
 
-pytestmark = needs_posix("fork")
+pytestmark = [pytest.mark.real_time, needs_posix("fork")]
 
 PROGRAM = """
 import sys, time, trio

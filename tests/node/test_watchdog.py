@@ -16,6 +16,8 @@ from tests.support.cluster_lab import open_nodes
 from tests.support.process import WAIT_TIMEOUT, until
 from tests.support.tls_lab import Lab
 
+pytestmark = pytest.mark.real_time
+
 QUEUED_MESSAGES = {
     "small": 5 * [b"soon"],
     "large": 5 * [bytes(1_000_000)],

@@ -16,6 +16,8 @@ from tests.support.pages import blocks
 from tests.support.process import ROOT, run_program, until
 from tests.support.programs import require_program
 
+pytestmark = pytest.mark.real_time
+
 ELIXIR_TIMEOUT = 100
 START = """
 {:ok, _} = :pg.start_link()

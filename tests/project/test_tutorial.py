@@ -17,6 +17,8 @@ from tests.support.pages import PAGES, blocks, normalize
 from tests.support.platforms import needs_posix
 from tests.support.process import ROOT, WAIT_TIMEOUT, run_program
 
+pytestmark = pytest.mark.real_time
+
 TUTORIAL = "docs/tutorial.md"
 
 

@@ -24,6 +24,8 @@ from tests.support.process import WAIT_TIMEOUT, until
 from tests.support.scale import count_descriptors, count_open_sockets
 from tests.support.strategies import LOCAL, ask, serving
 
+pytestmark = pytest.mark.real_time
+
 FEW = ["10.0.0.1", "10.0.0.2", "fd00::1"]
 RECORDS = {
     "few.test": FEW,

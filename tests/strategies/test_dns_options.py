@@ -19,6 +19,8 @@ from tests.support.own_name_servers import is_own, replace_system_files
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.strategies import ask, kind_and_hosts, reason
 
+pytestmark = pytest.mark.real_time
+
 RECORDS = ("app.test 60 IN A 10.0.0.7", "app.test 60 IN AAAA fd00::7")
 FOUND = ("complete", {"10.0.0.7"})
 

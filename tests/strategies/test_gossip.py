@@ -35,6 +35,8 @@ from tests.support.platforms import WINDOWS, needs_linux, needs_posix, not_under
 from tests.support.process import until
 from tests.support.strategies import ask, serving
 
+pytestmark = pytest.mark.real_time
+
 A, B, C = "a@127.0.0.1", "b@127.0.0.1", "c@127.0.0.1"
 PLAIN = {"insecure": True, "match": "*"}
 MODES = {"plain": PLAIN, "encrypted": {}, "sealed": {"wire": "sealed"}}

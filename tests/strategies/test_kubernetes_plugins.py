@@ -21,6 +21,8 @@ from tests.support.platforms import WINDOWS, needs_posix
 from tests.support.process import KILL_SIGNAL, is_running, until, until_gone
 from tests.support.strategies import LOCAL, serving
 
+pytestmark = pytest.mark.real_time
+
 V1 = "client.authentication.k8s.io/v1"
 BETA = "client.authentication.k8s.io/v1beta1"
 NAME = "get-token.cmd" if WINDOWS else "get-token"

@@ -26,6 +26,8 @@ from barnacle_trio.strategies._postgres.service import (
     PostgresMembers,
 )
 
+pytestmark = pytest.mark.real_time
+
 PEER = "friend@h"
 ELIXIR = "elixir@10.0.0.5"
 QUERY_INTERVAL = 2.0

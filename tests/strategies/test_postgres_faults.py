@@ -28,6 +28,8 @@ from barnacle_trio.strategies._postgres import dsn as dsn_module
 from barnacle_trio.strategies._postgres import service
 from barnacle_trio.strategies._postgres.connection import PostgresConnection, PostgresError
 
+pytestmark = pytest.mark.real_time
+
 PEER = "friend@10.0.0.2"
 SHORT_TIMEOUT = 1.5
 """Seconds. This is long enough for a recovering server to respond on a busy machine."""

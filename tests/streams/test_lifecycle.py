@@ -20,6 +20,8 @@ from tests.support.beam import COOKIE, unique
 from tests.support.memory_pairs import A, B
 from tests.support.process import KILL_SIGNAL, is_running, until, until_gone
 
+pytestmark = pytest.mark.real_time
+
 
 class Idle:
     """A stream function that yields once and then waits. It counts its running generators."""

@@ -24,6 +24,8 @@ from tests.support.platforms import WINDOWS, needs_posix
 from tests.support.ports import free_port
 from tests.support.process import PYTHON, run_program
 
+pytestmark = pytest.mark.real_time
+
 PORT = 9100
 LIVE_ADDRESS = "10.0.1.1"
 

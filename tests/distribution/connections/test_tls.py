@@ -22,6 +22,8 @@ from tests.support.process import WAIT_TIMEOUT, until
 from tests.support.scale import count_open_sockets
 from tests.support.tls_lab import CLIENT_AUTH, SERVER_AUTH, YESTERDAY, Lab, open_tls_pair, port_of
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def lab(tmp_path):
