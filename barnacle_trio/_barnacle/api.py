@@ -13,6 +13,7 @@ import trio
 
 from barnacle_trio._errors import BarnacleCrashed, ConfigurationError
 from barnacle_trio._events import RefreshResult
+from barnacle_trio._restarts import RestartPolicy
 from barnacle_trio._strategy import (
     SERVE_MODE,
     AnyStrategy,
@@ -20,7 +21,7 @@ from barnacle_trio._strategy import (
     ServeMode,
     check_strategy,
 )
-from barnacle_trio._supervisor import ChildFunction, ChildSpec, Restart, RestartPolicy
+from barnacle_trio._supervisor import ChildFunction, ChildSpec, HoldsResources, Restart
 from barnacle_trio._transport import Transport, unwrap_transport
 from barnacle_trio._util.background import open_background
 from .barnacle import Barnacle
@@ -192,9 +193,9 @@ async def run_once(
       DiscoveryError: discovery failed. A partial result is not a failure.
       Exception: the strategy has a bug.
     """
-    for option in options.keys() & {"name", "prune_after"}:
+    if unsupported := options.keys() & {"name", "prune_after"}:
         raise ConfigurationError(
-            f"run_once() has no option {option}=: remove it, or use open_barnacle"
+            f"run_once() has no option {min(unsupported)}=: remove it, or use open_barnacle"
         )
     for option in ("listener", "registered_name"):
         if options.get(option) is not None:
@@ -252,7 +253,7 @@ def barnacle_child(
 
 
 @dataclass(frozen=True)
-class _ServeBarnacle:
+class _ServeBarnacle(HoldsResources):
     """The function of a `barnacle_child`. It keeps the listeners open between restarts."""
 
     serve: partial[Coroutine[Any, Any, None]]
@@ -263,7 +264,7 @@ class _ServeBarnacle:
         await self.serve(task_status=task_status)
 
     @contextmanager
-    def _open_for_restarts_(self) -> Iterator[ChildFunction]:
+    def open_for_restarts(self) -> Iterator[ChildFunction]:
         with ExitStack() as stack:
             listeners = self.serve.keywords["listener"]
             clones = [stack.enter_context(clone_listener(listener)) for listener in listeners]

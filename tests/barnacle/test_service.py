@@ -8,7 +8,7 @@ import trio.lowlevel
 
 from barnacle_trio import ChildSpec, custom_transport, open_barnacle, run_once, supervise
 from barnacle_trio._errors import BarnacleCrashed
-from barnacle_trio._supervisor import RestartPolicy
+from barnacle_trio._restarts import RestartPolicy
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, open_connected, open_world
 

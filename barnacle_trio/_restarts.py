@@ -1,0 +1,175 @@
+"""The parts of a restart loop: the policy, the tracker that applies it, and `catch_crash`.
+
+Each task that is restarted has a loop of this shape::
+
+    while True:
+        started_at = trio.current_time()
+        error = await catch_crash(name, task)
+        if error is None:
+            return
+        delay = restarts.record_crash(started_at)
+        if delay is None:
+            raise restarts.limit_error() from error
+        await trio.sleep(delay)
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from copy import copy
+from dataclasses import dataclass
+from math import ceil, inf
+
+import trio
+
+from ._errors import BarnacleCrashed, ConfigurationError
+from ._formatting import safe_repr
+from ._util.rates import backoff
+from ._util.user_code import log_cleanup_error, log_cleanup_errors
+from ._util.validation import check_count, check_seconds
+
+logger = logging.getLogger("barnacle_trio.supervisor")
+
+MIN_RESTART_DELAY = 0.1
+MAX_RESTART_DELAY = 5.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestartPolicy:
+    """Limits how often a task is restarted, like the restart intensity of an OTP supervisor.
+
+    Up to ``max_restarts`` crashes within ``within`` seconds are tolerated. If ``max_restarts`` is
+    None, there is no limit.
+
+    A barnacle waits before each restart: 0.1 s at first, doubling up to its ``poll_interval``. So
+    for a barnacle, a ``max_restarts`` above 5 needs a longer ``within`` than the default.
+
+    Raises:
+      ConfigurationError: ``max_restarts`` is negative, or ``within`` is not positive.
+    """
+
+    max_restarts: int | None = None
+    within: float = 5.0
+
+    def __post_init__(self) -> None:
+        if self.max_restarts is not None:
+            check_count("max_restarts", self.max_restarts, minimum=0)
+        check_seconds("within", self.within)
+
+
+def _check_policy(policy: object) -> None:
+    if not isinstance(policy, RestartPolicy):
+        raise ConfigurationError(f"restart_policy must be a RestartPolicy, got {safe_repr(policy)}")
+
+
+class RestartTracker:
+    """Counts the crashes of a task, and decides whether and when to restart it.
+
+    Args:
+      name: the task's name in logs and errors.
+      policy: how many crashes are tolerated.
+      max_delay: the delay before a restart starts at 0.1 s, and doubles up to this many seconds.
+      healthy_after: a run of this many seconds resets the delay.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        policy: RestartPolicy,
+        *,
+        max_delay: float = MAX_RESTART_DELAY,
+        healthy_after: float = inf,
+    ) -> None:
+        _check_policy(policy)
+        self.name = name
+        self._policy = policy
+        self._max_delay = max_delay
+        self._healthy_after = healthy_after
+        self._crash_times: deque[float] = deque()
+        self._consecutive_crashes = 0
+        self._first_crash_at = 0.0  # of the consecutive crashes
+
+    @classmethod
+    def like_otp(cls, name: str, policy: RestartPolicy, max_delay: float) -> RestartTracker:
+        """Return a tracker that restarts immediately if the policy's limit ends a crash loop."""
+        _check_policy(policy)
+        if policy.max_restarts is not None:
+            max_delay = 0.0
+        return cls(name, policy, max_delay=max_delay, healthy_after=policy.within)
+
+    def sibling(self, name: str) -> RestartTracker:
+        """Return a tracker for another task, with a shared crash count but its own delay."""
+        sibling = copy(self)
+        sibling.name = name
+        sibling.reset_backoff()
+        return sibling
+
+    def record_crash(self, started_at: float) -> float | None:
+        """Record the crash of a run. Return the seconds until the restart, or None to give up."""
+        now = trio.current_time()
+        if now - started_at > self._healthy_after:
+            self.reset_backoff()
+        self._consecutive_crashes += 1
+        if self._consecutive_crashes == 1:
+            self._first_crash_at = now
+
+        limit = self._policy.max_restarts
+        if limit is not None:
+            self._crash_times.append(now)
+            while now - self._crash_times[0] > self._policy.within:
+                self._crash_times.popleft()
+            if len(self._crash_times) > limit:
+                return None
+            if self._max_delay and self._consecutive_crashes == limit + 1:
+                self._warn_that_limit_is_unreachable(now - self._first_crash_at)
+
+        return backoff(self._consecutive_crashes, MIN_RESTART_DELAY, self._max_delay)
+
+    def reset_backoff(self) -> None:
+        """Go back to the shortest delay. Earlier crashes still count towards the limit."""
+        self._consecutive_crashes = 0
+
+    def limit_error(self, *, counts_returns: bool = False) -> BarnacleCrashed:
+        """Return the error for giving up. ``counts_returns`` is true for a permanent task."""
+        limit = self._policy.max_restarts
+        what = (
+            f"ended more than {limit} times" if counts_returns else f"had more than {limit} crashes"
+        )
+        return BarnacleCrashed(f"{self.name} {what} within {self._policy.within:g} s")
+
+    def _warn_that_limit_is_unreachable(self, duration: float) -> None:
+        logger.warning(
+            "[%s] keeps crashing, but max_restarts=%d cannot be reached within %g s, because "
+            "restarts are delayed: %d crashes took %.1f s. To give up in this case, pass within=%d",
+            self.name,
+            self._policy.max_restarts,
+            self._policy.within,
+            self._consecutive_crashes,
+            duration,
+            ceil(1.1 * duration),
+        )
+
+
+async def catch_crash(name: str, task: Callable[[], Awaitable[object]]) -> Exception | None:
+    """Run a task once. Return the exception that it crashed with, or None if it returned.
+
+    An exception that the task raises while it is being cancelled is not a crash, and is logged.
+    """
+    await trio.lowlevel.checkpoint()
+    try:
+        with log_cleanup_errors(name):
+            await task()
+    except Exception as error:
+        if not is_cancelled():
+            return error
+        log_cleanup_error(name, error)
+
+    await trio.lowlevel.checkpoint_if_cancelled()  # The task may have swallowed its `Cancelled`.
+    return None
+
+
+def is_cancelled() -> bool:
+    """Return whether the current task is inside a cancelled scope."""
+    return trio.current_effective_deadline() == -inf
