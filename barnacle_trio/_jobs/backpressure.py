@@ -26,10 +26,10 @@ class Backpressure:
 
     def __init__(self, wake: Callable[[], object]) -> None:
         self._wake = wake
-        self._waiting: Counter[Callable[[], int]] = Counter()
+        self._waiting: Counter[Callable[[float], int]] = Counter()
         self._last_progress = -math.inf
 
-    def count_waiting(self, count_slots: Callable[[], int], change: int) -> None:
+    def count_waiting(self, count_slots: Callable[[float], int], change: int) -> None:
         """Adjust the number of nested calls that wait for the slots that ``count_slots`` counts."""
         self._waiting[count_slots] += change
         if not self._waiting[count_slots]:
@@ -47,10 +47,10 @@ class Backpressure:
         if not self._waiting or end <= now:
             return None
 
-        # Calls of a function that nobody serves do not count, since there is no queue to relieve.
-        served = [count_slots for count_slots in self._waiting if count_slots()]
+        # Calls that no slots are expected to take do not count: pausing would not relieve anyone.
+        served = [count_slots for count_slots in self._waiting if count_slots(now)]
         waiting = sum(self._waiting[count_slots] for count_slots in served)
-        slots = sum(count_slots() for count_slots in served)
+        slots = sum(count_slots(now) for count_slots in served)
         return end if waiting > max(slots, MIN_WAITING_CALLS) else None
 
 

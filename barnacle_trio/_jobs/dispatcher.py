@@ -27,7 +27,7 @@ MAX_JOB_OFFER_BYTES = 1024
 MAX_CALL_OFFER_BYTES = 65 * 1024
 # The offers in one message. With more, the submitter would be idle while the worker runs them all.
 MAX_OFFERED_JOBS = 25
-# A reservation that goes unused costs three messages, and keeps a slot idle for a round trip. So if
+# A reservation that goes unused costs messages, and may keep a slot idle for a round trip. So if
 # there are more than `FEW_WORKERS`, each waiting job reserves at `RESERVATIONS_PER_JOB` of them,
 # and one more is added whenever the oldest job has waited for another `RESERVATION_INTERVAL`.
 FEW_WORKERS = 8
@@ -111,13 +111,15 @@ class Dispatcher:
         self._max_offer_bytes = MAX_CALL_OFFER_BYTES if is_for_calls else MAX_JOB_OFFER_BYTES
         self.roster = Roster()
         self.workers = self.roster.workers
-        self.backlog = Backlog(lambda: self.roster.slots)
+        self.backlog = Backlog(self._slots_for_backlog)
         self.submitted = 0
 
         self._routing = Routing(self.workers, connections, output.is_discovering)
         self._grants: list[tuple[WorkerLink, ReceivedGrant]] = []  # Not answered yet.
         self._attempt_numbers = itertools.count(1)
         self._timers = Timers()
+        self._min_time_left = 0.0  # From the last grant.
+        self._has_reservations = False
         self._next_report = math.inf
         self._plain_call_seconds = MovingAverage()
         # None while there are workers, and infinite once their absence was logged.
@@ -166,6 +168,7 @@ class Dispatcher:
     def granted(self, worker: WorkerLink, grant: ReceivedGrant) -> None:
         """Take a worker's permission to send jobs."""
         self._grants.append((worker, grant))
+        self._min_time_left = grant.min_time_left
 
     def succeeded(
         self, worker: WorkerLink, attempt: int, value: Any, size: int, now: float
@@ -264,7 +267,11 @@ class Dispatcher:
             self._answer_grants(now)
         if backlog.length:
             self._send_without_grants(now)
-        next_reservation = self._reserve_at_some(now) if backlog.length else math.inf
+        next_reservation = math.inf
+        if backlog.length:
+            next_reservation = self._reserve_at_some(now)
+        elif self._has_reservations:
+            self._withdraw_reservations()
 
         next_check = math.inf if roster.available else self._check_for_workers(now)
         if now >= self._next_report:
@@ -289,6 +296,12 @@ class Dispatcher:
 
         if self.roster.available:
             self._next_worker_check = None
+
+    def _slots_for_backlog(self, now: float) -> int:
+        """Count the slots that `Backpressure` may rely on the waiting jobs to keep busy."""
+        if self._min_time_left and self.backlog.latest_deadline < now + self._min_time_left:
+            return 0  # All jobs are about to time out, so the workers need fresher ones.
+        return self.roster.slots
 
     def _answer_grants(self, now: float) -> None:
         for worker, grant in self._grants:
@@ -386,7 +399,7 @@ class Dispatcher:
         return math.inf
 
     def _reserve(self, workers: list[WorkerLink], now: float) -> None:
-        # Workers are not told when fewer jobs are ready: declining the next grant is cheaper.
+        self._has_reservations = True
         deadline = self.backlog.latest_deadline
         for worker in workers:
             if demand := self._demand(worker, now):
@@ -394,6 +407,13 @@ class Dispatcher:
                 if demand > worker.reserved:
                     worker.reserved = demand
                     self._output.send_reserve(worker)
+
+    def _withdraw_reservations(self) -> None:
+        self._has_reservations = False
+        for worker in self.roster.available:
+            if worker.reserved:
+                worker.reserved = 0
+                self._output.send_reserve(worker)
 
     def _demand(self, worker: WorkerLink, now: float) -> int:
         if not worker.has_queue or not worker.slots or not self.backlog.length:

@@ -1,22 +1,26 @@
 """Decisions of a worker's scheduler that depend on the order of events within one step."""
 
+import pytest
+
 from barnacle_trio._jobs.backpressure import Backpressure
 from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.queue_items import JobRequest, Lane, Reservation
-from barnacle_trio._jobs.scheduler import Scheduler
+from barnacle_trio._jobs.scheduler import GRANT_TIMEOUT, Scheduler
 
 
 class Worker:
     """A scheduler with one slot, and a record of its output."""
 
-    def __init__(self):
+    def __init__(self, batch=1):
         self.grants, self.refused, self.turns = [], [], []
         self.send_grant = self.grants.append
         self.refuse = self.refused.extend
         self.start_turn = self.turns.append
         backpressure = Backpressure(wake=lambda: None)
-        self.scheduler = Scheduler(self, slots=1, batch=1, local="w@h", backpressure=backpressure)
+        self.scheduler = Scheduler(
+            self, slots=1, batch=batch, local="w@h", backpressure=backpressure
+        )
 
     def is_congested(self, _node):
         return False
@@ -75,3 +79,41 @@ def test_offer_does_not_overtake_a_reservation():
 
     assert [grant.reservation for grant in worker.grants] == [waiting]
     assert worker.refused == [offer]
+
+
+def reserve(worker, **demands):
+    for node, demand in demands.items():
+        worker.scheduler.reserve(Reservation(Lane(node, Level.TOP), None), demand)
+
+
+def test_nodes_take_turns_within_a_batch():
+    worker = Worker(batch=4)
+    reserve(worker, a=9, b=9)
+    worker.scheduler.schedule(0)
+
+    grants = [(grant.reservation.lane.node, grant.max_jobs) for grant in worker.grants]
+    assert grants == [("a", 2), ("b", 2)]
+
+
+@pytest.mark.parametrize(("run_time", "nodes"), [(1, ["a", "c"]), (0.001, ["a"])])
+def test_unused_grant_of_a_batch_goes_to_the_next_node_if_that_pays(run_time, nodes):
+    worker = Worker(batch=2)
+    reserve(worker, first=1)
+    worker.scheduler.schedule(0)
+    worker.answer(0)
+    worker.scheduler.schedule(0)
+    worker.scheduler.finish(worker.turns.pop(), 1, run_time)
+
+    reserve(worker, a=1, b=1, c=1)
+    worker.scheduler.schedule(1)
+    now = 1 + GRANT_TIMEOUT / 10
+    worker.answer(now)
+    unused = worker.grants.pop()
+    worker.scheduler.answer(unused.reservation, unused.number, [], now)
+    worker.scheduler.schedule(now)
+    if worker.grants:
+        worker.answer(now)
+        worker.scheduler.schedule(now)
+
+    (turn,) = worker.turns
+    assert [request.lane.node for request in turn.requests] == nodes

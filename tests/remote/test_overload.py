@@ -16,7 +16,8 @@ import trio
 
 from barnacle_trio import JobTimeoutError, Overloaded, ProcessDown, current_node, remote
 from barnacle_trio._jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALLS
-from barnacle_trio._jobs.scheduler import OVERLOAD_RUN_TIMES
+from barnacle_trio._jobs.dispatcher import FEW_WORKERS
+from barnacle_trio._jobs.scheduler import OVERLOAD_RUN_TIMES, Scheduler
 from barnacle_trio._jobs.worker import DEADLOCK_WARNING_DELAY
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
@@ -119,6 +120,36 @@ async def test_calls_give_way_to_fresher_ones_only_after_a_timeout(
         timeouts = {"a": 2, "b": math.inf, "c": 2.5, "d": 60, "e": math.inf}
         await submit_in_order(caller, work, timeouts)
     assert started == ["earlier", "first", *order]
+
+
+@pytest.mark.parametrize(("workers", "at_first"), [(FEW_WORKERS, FEW_WORKERS), (12, 2)])
+async def test_reservations_grow_with_the_wait_and_end_with_it(
+    autojump_clock, work, monkeypatch, workers, at_first
+):
+    demands = {}
+    reserve = Scheduler.reserve
+
+    def record(scheduler, reservation, demand):
+        demands[scheduler] = demand
+        reserve(scheduler, reservation, demand)
+
+    monkeypatch.setattr(Scheduler, "reserve", record)
+    names = [f"w{number}@h" for number in range(workers)]
+    async with open_cluster(work, workers=names) as (caller, *_), trio.open_nursery() as nursery:
+        for _ in range(workers):
+            nursery.start_soon(caller.run, work, "busy", 9)
+        await trio.sleep(1)
+
+        counts = []
+        with trio.CancelScope() as waiting:
+            async with trio.open_nursery() as calls:
+                calls.start_soon(caller.run, work, "waiting")
+                for pause in (0.001, 0.1):
+                    await trio.sleep(pause)
+                    counts.append(sum(demands.values()))
+                waiting.cancel()
+        await trio.sleep(0.001)
+        assert [*counts, sum(demands.values())] == [at_first, workers, 0]
 
 
 async def test_run_many_keeps_its_order(autojump_clock, work, started):
