@@ -79,6 +79,10 @@ async def _wait_for_space(buffer: ItemBuffer) -> None:
         buffer.wake_producer = has_changed.set
         await has_changed.wait()
 
+    # The generator is closed next. The cancellation that is on its way must not interrupt that.
+    if buffer.is_closed and isinstance(task := asyncio.current_task(), Task):
+        task.is_stopping = True
+
 
 class Task(asyncio.Task[T]):
     """The task of a user function. It bypasses the loop's task factory, which may be eager.
