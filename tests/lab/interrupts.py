@@ -44,16 +44,16 @@ async def interrupts(seed=0, *, count=300, only=""):
 async def interrupt(role, loop, delay):
     """Run one program beside a node in the other role. Return its problem, if any, and output."""
     async with open_node(unique("peer"), cookie=COOKIE) as peer, trio.open_nursery() as nursery:
-        if role == "worker":
-            for function in (*busy_program.CALLED, *busy_program.STREAMED):
-                nursery.start_soon(use_until_lost, peer, function)
-        else:
+        if role == "caller":
             await nursery.start(peer.serve, *busy_program.SERVED)
 
         arguments = ("-m", busy_program.__name__, role, loop, unique(role), peer.name)
         command = (sys.executable, "-X", "faulthandler", *arguments)
         async with run_program(*command, BARNACLE_COOKIE=COOKIE) as program:
             await program.line("ready")
+            if role == "worker":
+                for function in (*busy_program.CALLED, *busy_program.STREAMED):
+                    nursery.start_soon(use_until_lost, peer, function)
             await trio.sleep(delay)
             outcome = await end(program)
         nursery.cancel_scope.cancel()
