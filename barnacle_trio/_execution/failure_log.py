@@ -34,7 +34,8 @@ class FailureLog:
 
     def __init__(self, name: str, unit: str, *, is_remote_function: bool) -> None:
         self._name = printable(name)
-        self._unit = unit
+        # A remote function runs as a job, but its users only know calls.
+        self._unit = "call" if is_remote_function and unit == "job" else unit
         self._log = logger.error if is_remote_function else logger.warning
         burst = MAX_ERRORS_PER_INTERVAL - 1 if is_remote_function else 0
         self._limiter = LogLimiter(INTERVAL_SECONDS, burst=burst)

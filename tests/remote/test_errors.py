@@ -196,7 +196,7 @@ async def test_exception_is_declared_only_for_the_function_that_lists_it(caplog)
     async with open_cluster(discount, checkout) as (caller, worker):
         with pytest.raises(RemoteError, match="OutOfStock"):
             await caller.run(checkout)
-    assert "[remote:checkout] a job failed" in caplog.text
+    assert "[remote:checkout] a call failed" in caplog.text
 
 
 async def test_declared_exception_does_not_count_as_a_failure():
@@ -241,5 +241,5 @@ async def test_function_name_cannot_forge_a_log_line(autojump_clock, caplog):
                 await attempt()
             assert name not in "".join(traceback.format_exception(caught.value))
 
-    assert r"[remote:price\nERROR forged] a job failed" in caplog.text
+    assert r"[remote:price\nERROR forged] a call failed" in caplog.text
     assert name not in caplog.text + repr(price)
