@@ -14,6 +14,7 @@ from tests.lab.interrupts import interrupts
 from tests.lab.overload import frozen_worker, overload
 from tests.lab.owners import schedules
 from tests.lab.pairs import pairs
+from tests.lab.shapes import shapes
 from tests.support.programs import require_hosts
 
 WITHOUT_ROOT = {
@@ -24,6 +25,7 @@ WITHOUT_ROOT = {
     "interrupts": interrupts,
     "pairs": pairs,
     "schedules": schedules,
+    "shapes": shapes,
 }
 SCENARIOS = {**scenarios.SCENARIOS, **WITHOUT_ROOT}
 
