@@ -38,10 +38,10 @@ from barnacle_trio._remote.function import RemoteFunction
 from barnacle_trio._remote.many import open_calls
 from barnacle_trio._remote.reading import open_stream
 from barnacle_trio._remote.workers import find_workers
+from barnacle_trio._restarts import RestartPolicy
 from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._streams.reader import StreamReader
-from barnacle_trio._supervisor import RestartPolicy
 from barnacle_trio._transport import PeerChange
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.validation import is_number

@@ -55,12 +55,12 @@ class Call:
     `EncodeError`. Results and exceptions are converted in the context of `begin`. No method needs
     the event loop, so the blocking client runs all conversions in the caller's thread.
 
-    The first of `succeed`, `fail` and `cancel` ends the call. Its ``with`` block ends in `cancel`.
+    Every call must `end`. Its ``with`` block cancels it, if it has not ended otherwise.
     """
 
     worker: str | None = None  # The node to which the call was last sent.
     finished_at: int | None = None  # `time.time_ns()`, if the result has waited for its reader.
-    has_ended = False
+    _has_ended = False
     _span: CallSpan | None = None
 
     def __init__(
@@ -111,7 +111,7 @@ class Call:
         except Exception as error:
             errors = [self.fail(error)]
         else:
-            self.succeed()
+            self.end()
             return result
         raise errors.pop()  # In a variable, it would form a cycle with its traceback.
 
@@ -119,9 +119,6 @@ class Call:
         """Convert the result, or an item of a stream. Pass any exception to `fail`."""
         # Several threads can read one stream, but only one at a time can enter a context.
         return self._context.copy().run(self.definition.signature.load_result, term)
-
-    def succeed(self) -> None:
-        self._end(None)
 
     def fail(self, error: Exception) -> Exception:
         """End the call with an error. Return the exception for the caller."""
@@ -134,48 +131,48 @@ class Call:
             self.worker = None  # Any worker that had the call has given it back.
         else:
             self._explain(error)
-        self._end(error)
+        self.end(error)
         return error
 
-    def cancel(self) -> None:
-        if self._end_span(None):
-            with self.caller.outcomes_lock:
+    def end(self, error: Exception | None = None, *, is_cancelled: bool = False) -> None:
+        """End the span and count the outcome, unless the call has ended before."""
+        with self.caller.outcomes_lock:
+            if self._has_ended:
+                return
+            self._has_ended = True
+            if is_cancelled:
                 self.caller.statistics.record_cancellation(self.definition)
+            else:
+                self.caller.statistics.record_outcome(self.definition, error)
+
+        if self._span is not None:
+            record_worker(self._span, self.worker)
+            end_span(self._span, error, self.finished_at)
+
+    def cancel(self) -> None:
+        if not self._has_ended:
+            self.end(is_cancelled=True)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
-        if not self.has_ended:
-            self.cancel()
-
-    def _end(self, error: Exception | None) -> None:
-        if self._end_span(error):
-            with self.caller.outcomes_lock:
-                self.caller.statistics.record_outcome(self.definition, error)
-
-    def _end_span(self, error: Exception | None) -> bool:
-        """End the span and return True, unless the call has ended before."""
-        if self.has_ended:
-            return False
-
-        self.has_ended = True
-        if self._span is not None:
-            record_worker(self._span, self.worker)
-            end_span(self._span, error, self.finished_at)
-        return True
+        self.cancel()
 
     def _explain(self, error: Exception) -> None:
-        """Add the function to an error that says that the request is too large."""
+        """Add the function to an error that says that the request cannot be sent."""
         prefix = f"cannot call {self.definition.label}(): "
         if isinstance(error, ProcessDown) and error._message is not None:
             error._message = prefix + error._message
-        elif isinstance(error, EncodeError) and error._counted_bytes is not None:
-            error.args = (
-                f"{prefix}the request has at least {error._counted_bytes} bytes, but the caller's "
-                f"limit is {self.caller.limits.max_bytes}, so nothing has run. Send less, or raise "
-                "max_message at the caller and at the worker",
-            )
+        elif isinstance(error, EncodeError) and not str(error).startswith(prefix):
+            problem = f"{error}, so nothing has run"
+            if error._counted_bytes is not None:
+                problem = (
+                    f"the request has at least {error._counted_bytes} bytes, but the caller's "
+                    f"limit is about {self.caller.limits.max_bytes}, so nothing has run. Send "
+                    "less, or raise max_message at the caller and at the worker"
+                )
+            error.args = (prefix + problem,)
 
 
 class CallJob:

@@ -106,7 +106,7 @@ class RemoteStream:
         """End the stream and its call after a failed read. Return the exception for the reader."""
         self.close()
         if isinstance(error, StopAsyncIteration):
-            self._call.succeed()
+            self._call.end()
             return error
         return self._call.fail(error)
 

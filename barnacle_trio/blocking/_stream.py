@@ -45,5 +45,5 @@ class _Items(ItemIterator[Any]):
     def _end(self, error: Exception | None) -> Exception:
         if error is not None:
             return self._call.fail(error)
-        self._call.succeed()
+        self._call.end()
         return StopIteration()

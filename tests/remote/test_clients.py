@@ -33,6 +33,8 @@ from barnacle_trio.metrics import prometheus_text
 from tests.remote.clients import in_each_client, worker  # noqa: F401 - a fixture
 from tests.remote.shop import ORDER, Order, OutOfStock, discount, read, split, tokens
 
+pytestmark = pytest.mark.real_time
+
 # A test that needs something to happen before a timeout tries again, since the machine may be busy.
 TIMEOUTS = (0.1, 0.5, 2.5, 12.5)
 
