@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import cached_property, partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
@@ -83,6 +83,7 @@ class Runtime:
         self.nursery = nursery
         self.closed = False
         self._thread_id = get_ident()
+        self._context = copy_context()
         self._job_submitters: dict[tuple[str, Level], Submitter] = {}
         self.active_drain: Drain | None = None
         # None until `drain` has returned. After that, the variable is true in the tasks that called
@@ -264,7 +265,9 @@ class Runtime:
 
     def create_submitter(self, name: str, level: Level, **options: Any) -> Submitter:
         """Start a new `Submitter`, and pass ``options`` to it."""
-        return Submitter(
+        # Its task outlives the first call, and must not log with that call's request id.
+        return self._context.copy().run(
+            Submitter,
             name,
             level,
             processes=self.processes,

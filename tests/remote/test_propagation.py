@@ -54,6 +54,26 @@ async def check_node(node, functions=FUNCTIONS, streams=STREAMS):
             assert set(await read(node, function)) == {expected}
 
 
+async def test_node_does_not_keep_the_value_of_its_first_call(autojump_clock):
+    async def call():
+        request_id.set("first")
+        await caller.run(in_task.options(node=worker.name))
+
+    def tasks_below(task):
+        for nursery in task.child_nurseries:
+            for child in nursery.child_tasks:
+                yield from (child, *tasks_below(child))
+
+    async with open_cluster(in_task) as (caller, worker):
+        await caller.disconnect(worker.name)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+        await trio.sleep(1)
+
+        tasks = tasks_below(trio.lowlevel.current_root_task())
+        assert [task.name for task in tasks if request_id in task.context] == []
+
+
 async def test_value_travels_on_trio():
     async with open_cluster(*FUNCTIONS, *STREAMS) as (caller, worker):
         await check_node(caller)
