@@ -36,7 +36,7 @@ async def watch_idle_workers(world: World) -> None:
         idle = [
             (call, machine, machine.times_full[call.work.function])
             for call in ledger.open_calls.values()
-            if is_healthy and not call.runs
+            if is_healthy and _is_waiting(world, call)
             for machine in world.machines.values()
             if _could_start(world, call, machine) and not _is_paused(world, call, machine)
         ]
@@ -45,6 +45,14 @@ async def watch_idle_workers(world: World) -> None:
             if ledger.now - since > max_idle:
                 ledger.violate("idle_worker", f"{call} waits, but {machine} has a free slot")
                 return
+
+
+def _is_waiting(world: World, call: Call) -> bool:
+    # A nested call that has failed stays open until its caller has a slot again.
+    work = call.work
+    end = call.submitted_at + min(work.timeout, work.start_timeout, work.cancel_after)
+    may_have_failed = world.ledger.now > end or (work.node and world.ledger.faults)
+    return not call.runs and not (call.is_nested and may_have_failed)
 
 
 def _could_start(world: World, call: Call, machine: Machine) -> bool:

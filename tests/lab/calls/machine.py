@@ -97,8 +97,14 @@ class Machine:
             and not self.is_leaving
             and not call.caller.is_leaving
             and call.work.node in (None, self.name)
-            and (self is call.caller or self.name in call.caller.node.nodes.value)
+            and self.is_connected_to(call.caller)
             and self.version.can_take(call.values)
+        )
+
+    def is_connected_to(self, other: Machine) -> bool:
+        """Ask both ends, because ``other`` may still be connected to this node's last life."""
+        return self is other or (
+            self.name in other.node.nodes.value and other.name in self.node.nodes.value
         )
 
     # -- the served functions ---------------------------------------------------------------------

@@ -107,7 +107,8 @@ class RandomPlanner:
             limits={name: pick([1, 1, 2, 3, 8]) for name in FUNCTIONS},
             latency=0 if threads else pick([0, 0, 1, 1, 4, 20]) * TICK,
             threads=threads,
-            uses_locks=rng.random() < 0.15 and not threads,
+            # If a lock holder's call fits only workers that wait for the lock, the program hangs.
+            uses_locks=rng.random() < 0.2 and not threads and not is_mixed,
             batch=pick([None, None, 1, 3, 8]),
             pool_size=pick([1, 2]),
             change=pick(list(CHANGES)[1:]) if is_mixed else "none",
