@@ -215,6 +215,9 @@ class SubmitterSession:
             request.alone = metadata.get(protocol.ALONE) is True
             if protocol.TIME_LEFT in metadata:
                 request.deadline = protocol.deadline(metadata[protocol.TIME_LEFT], now)
+        # A function that is short, or blocks the event loop, ends before its cancellation arrives.
+        if request.deadline is not None and request.deadline <= now:
+            self._scheduler.record_timeout(now)
         self.requests[key] = request
         return request
 

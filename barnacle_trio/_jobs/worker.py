@@ -363,7 +363,7 @@ class JobWorker:
         # Without a stated deadline, any cancellation may be a timeout.
         now = trio.current_time()
         if request.turn in self._turns and (request.deadline is None or request.deadline <= now):
-            self._scheduler.record_timeout(request.turn, now)
+            self._scheduler.record_timeout(now)
 
     def _state(self) -> dict[Atom, int]:
         return {Atom("calls"): self._running_jobs, Atom("waiting"): self._scheduler.queued_requests}

@@ -122,6 +122,12 @@ async def test_calls_give_way_to_fresher_ones_only_after_a_timeout(
     assert started == ["earlier", "first", *order]
 
 
+async def test_call_that_arrives_after_its_deadline_shows_overload(autojump_clock, work, started):
+    async with open_cluster(work) as (caller, _):
+        await submit_in_order(caller, work, {"late": 1.05, "short": 2, "fresh": 60})
+    assert started == ["first", "late", "fresh", "short"]
+
+
 @pytest.mark.parametrize(("workers", "at_first"), [(FEW_WORKERS, FEW_WORKERS), (12, 2)])
 async def test_reservations_grow_with_the_wait_and_end_with_it(
     autojump_clock, work, monkeypatch, workers, at_first
