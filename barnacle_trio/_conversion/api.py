@@ -34,9 +34,10 @@ _TOO_DEEP = "the value is nested too deeply"
 
 
 class Converter:
-    """Converts the values of one annotation. Both methods raise `ConversionError`.
+    """Converts values of one annotated type to Erlang terms (``dump``) and back (``load``).
 
-    If `within_limits` calls ``dump``, it can also raise `EncodeError`.
+    Both methods raise `ConversionError` if their input does not match the annotation. Inside
+    `within_limits`, ``dump`` also raises `EncodeError` if the term is too large.
     """
 
     __slots__ = ("_dump", "_load", "_unchanged")
@@ -66,16 +67,20 @@ class Converter:
 def converter_for(
     annotation: Any, style: Style = "elixir", *, is_strict: bool = False
 ) -> Converter:
-    """Return the converter for an annotation, or raise `ConfigurationError` if there is none.
+    """Return the converter for an annotation, or raise `ConfigurationError` if it is unsupported.
 
-    A validator that raises `ValueError` always refuses the value. Any other exception does so only
-    if ``is_strict``, which is for workers: elsewhere, the validator may just lack their database.
+    ``is_strict`` decides what happens if a user's validator raises something other than
+    `ValueError`. If true, as on workers, the value is rejected. If false, the validator is skipped
+    with a warning, because it may need a resource that only workers have, such as a database.
     """
     return Converter(_conversion_for(annotation, style, is_strict))
 
 
 def from_command_line(text: str, annotation: Any) -> Any:
-    """Return the value for an argument of ``barnacle call``. It raises what `from_term` raises."""
+    """Parse an argument of ``barnacle call`` into a value of the annotated type.
+
+    Raises the same exceptions as `from_term`.
+    """
     from .registry import command_line_conversion
 
     return Converter(command_line_conversion(annotation)).load(text)
@@ -84,10 +89,11 @@ def from_command_line(text: str, annotation: Any) -> Any:
 def term_kinds(
     annotation: Any, style: Style = "elixir"
 ) -> tuple[frozenset[str] | None, frozenset[str] | None]:
-    """Return the outermost kinds of term that an annotation may send, and those that it may accept.
+    """Return the kinds of term that an annotation can send, and the kinds that it can accept.
 
-    Kinds are stable names such as ``"integer"`` and ``"map"``, and None stands for all of them. If
-    a sender's kinds and a receiver's kinds are disjoint, the receiver refuses every value.
+    A kind is a stable name for the outermost type of a term, such as ``"integer"`` or ``"map"``.
+    None means every kind. If a sender and a receiver have no kind in common, the receiver rejects
+    every value.
     """
     return kinds_of(_conversion_for(annotation, style))
 

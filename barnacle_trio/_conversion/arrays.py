@@ -58,7 +58,7 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
             raise wrong_class(np.ndarray, value)
         nx_type = _NX_TYPES.get(value.dtype.str[1:])
         if nx_type is None:
-            # For nanoseconds, `tolist()` alone would return integers.
+            # For nanoseconds, a plain `tolist()` would return integers.
             kind = value.dtype.kind
             method = f'astype("{kind}8[us]").tolist()' if kind in "mM" else "tolist()"
             raise ConversionError(
@@ -96,7 +96,10 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
 
 
 def _to_bytes(array: Any) -> bytes:
-    """Return an array's data. A received array that is passed on already has it as `bytes`."""
+    """Return an array's data as `bytes`, without a copy if it is a read-only view of `bytes`.
+
+    Received arrays are such views, so forwarding one is cheap.
+    """
     owner = array
     # Every view must be read-only, because an unpickled array can write to its `bytes`.
     while type(owner) is type(array) and not owner.flags.writeable:
@@ -107,7 +110,10 @@ def _to_bytes(array: Any) -> bytes:
 
 
 def _scalar_classes(annotation: Any) -> list[type]:
-    """Return ``[float32]`` for ``NDArray[float32]``, and ``[]`` if every type is allowed."""
+    """Return the element types that an array annotation allows, or ``[]`` if it allows any.
+
+    For example, the result for ``NDArray[float32]`` is ``[float32]``.
+    """
     dtypes = get_args(annotation)[1:]
     scalars = get_args(dtypes[0]) if dtypes else ()
     classes = [class_of(member) for scalar in scalars for member in union_members(scalar)]

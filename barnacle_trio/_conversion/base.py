@@ -1,4 +1,4 @@
-"""What all conversions have in common, and the shapes by which unions tell terms apart."""
+"""The `Conversion` class, and the shapes that identify which member of a union a term is for."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ Style: TypeAlias = Literal["elixir", "gleam"]
 Convert: TypeAlias = Callable[[Any], Any]
 
 Shape: TypeAlias = tuple[Any, ...]
-"""A set of terms: ``(Atom,)`` is every atom, and ``(Atom, Atom("ok"))`` is one of them.
+"""A pattern that matches terms: a class, optionally followed by a value.
 
-The second element of a tuple's shape is its tag. A struct is ``(STRUCT, its name)``.
+``(Atom,)`` matches every atom, and ``(Atom, Atom("ok"))`` only that atom. ``(tuple, tag)`` matches
+tuples that start with the atom ``tag``, and ``(STRUCT, name)`` the Elixir structs of that name.
 """
 
 STRUCT = Atom("__struct__")
@@ -23,21 +24,23 @@ MISSING: Any = object()
 
 @dataclass(slots=True, eq=False)
 class Conversion:
-    """Converts the values of one annotation. Both functions raise `ConversionError`.
+    """The functions that convert one annotated type to Erlang terms and back, and their metadata.
+
+    ``dump`` and ``load`` raise `ConversionError` if their input does not match the annotation.
 
     Args:
       name: the annotation, as error messages show it.
       dump: converts a value to a term.
       load: converts a term to a value.
       classes: the classes of the values.
-      shapes: the terms that ``dump`` returns.
-      also_loads: the classes of other terms, some of which ``load`` accepts.
-      delegates: conversions whose terms ``dump`` returns too, such as the members of a union.
-      elements: the conversions within a container: of its items, or of its keys and its values.
+      shapes: patterns for the terms that ``dump`` returns. See `Shape`.
+      also_loads: further classes of term that ``load`` may accept, such as `int` for `float`.
+      delegates: conversions to which this one forwards whole values, such as a union's members.
+      elements: for a container, the conversions of its items, or of its keys and its values.
       has_constraints: whether this conversion, or one within it, checks constraints.
-      unchanged: a class whose instances are their own terms, so that loops can skip the call.
+      unchanged: a class whose instances need no conversion, so callers may skip both functions.
       is_literal: whether the annotation is a `Literal`.
-      fields: the fields of a record that is sent as a map.
+      fields: for a record that is sent as a map, the conversion of each field.
       dump_key: replaces ``dump`` for the keys of a dict.
       load_key: replaces ``load`` for the keys of a dict.
     """
@@ -62,29 +65,37 @@ class Conversion:
 
 
 class Resolver(Protocol):
-    """Provides a container's conversion with the conversions of its elements."""
+    """Finds the conversions for nested annotations, such as the ``int`` in ``list[int]``."""
 
     style: Style
     is_strict: bool  # See `api.converter_for`.
 
     def resolve(self, annotation: Any) -> Conversion:
-        """Return a conversion. In a recursive type, only its functions and name are set yet."""
+        """Return the conversion for an annotation.
+
+        In a recursive type, the result may be a placeholder that has only ``name``, ``dump`` and
+        ``load`` so far. Use `when_resolved` to read its other attributes.
+        """
 
     def for_fields(self, *, checks_constraints: bool) -> Resolver:
-        """Return the resolver for the fields of a record, which may check constraints itself."""
+        """Return a resolver for the fields of a record class, such as a dataclass.
+
+        Pass ``checks_constraints=False`` if the class validates its own fields, as a pydantic model
+        does.
+        """
 
     def without_constraints(self) -> Resolver:
         """Return a resolver that checks no constraints, not even in the fields of records."""
 
     def is_in_recursive_type(self) -> bool:
-        """Return whether a conversion that is still being created was needed for itself."""
+        """Return whether a type that is currently being resolved has referred to itself."""
 
     def when_resolved(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` when all conversions that `resolve` has returned are complete."""
 
 
 def shape_of(term: Any) -> Shape:
-    """Return the narrowest shape that contains a term."""
+    """Return the most specific pattern that matches a term, such as ``(int, 5)`` for 5."""
     kind = type(term)
     if kind is Atom or kind is bytes or kind is int or kind is bool:
         return (kind, term)
@@ -110,5 +121,5 @@ _ATOMS_WITH_PYTHON_VALUES = {"nil": None, "true": True, "false": False}
 
 
 def decoded_atom(name: str) -> Atom | bool | None:
-    """Return an atom as the decoder returns it."""
+    """Return ``Atom(name)``, or None, True or False for nil, true or false, like the decoder."""
     return _ATOMS_WITH_PYTHON_VALUES.get(name, Atom(name))

@@ -26,24 +26,31 @@ _MIN_REUSED_ELEMENTS = 1000
 
 
 class _Budget:
-    """The state of converting one message. `within_limits` fills it in, to save a call."""
+    """How many more elements and bytes the terms of one message may use.
+
+    It has no ``__init__``: `within_limits` sets the attributes, which saves a function call.
+    """
 
     __slots__ = ("bytes", "elements", "limits", "references")
 
     limits: Limits
-    elements: int  # What remains.
+    elements: int
     bytes: int
-    references: _References | None  # Only recursive types need them.
+    references: _References | None  # Created only for recursive types.
 
 
 class _References:
-    """The values that `tracking_references` has seen, by their ``dump`` function and their id."""
+    """The values that are being converted, and large values that have already been converted.
+
+    `tracking_references` uses them to detect cycles and to reuse terms. Each key is ``(dump
+    function, id(value))``.
+    """
 
     __slots__ = ("finished", "in_progress")
 
     def __init__(self) -> None:
         self.in_progress: set[tuple[object, int]] = set()
-        # The value, which keeps its id in use; its term; and the elements and bytes of the term.
+        # (value, term, element count, byte count). Holding the value prevents reuse of its id.
         self.finished: dict[tuple[object, int], tuple[Any, Any, int, int]] = {}
 
 
@@ -51,7 +58,7 @@ current_budget: ContextVar[_Budget | None] = ContextVar("conversion budget", def
 
 
 def within_limits(limits: Limits, function: Callable[..., T], /, *args: Any) -> T:
-    """Call a function that converts the values of one message to terms.
+    """Call ``function(*args)``, and limit the total size of the terms that it creates.
 
     Raises:
       EncodeError: the terms together exceed the limits.
@@ -83,7 +90,10 @@ def spend_bytes(count: int) -> None:
 
 
 def counted(items: Iterable[T]) -> Iterable[T]:
-    """Spend an element for each item: in advance, or else during the iteration."""
+    """Return ``items``, and charge one element per item to the current message's size budget.
+
+    If ``items`` has no length, each item is charged when the caller iterates over it.
+    """
     if type(items) is list or type(items) is tuple or isinstance(items, Sized):
         spend_elements(len(items))
         return items
@@ -97,9 +107,10 @@ def _counted_one_by_one(items: Iterable[T]) -> Iterator[T]:
 
 
 def tracking_references(dump: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Make a recursive ``dump`` refuse a value that contains itself, and reuse large terms.
+    """Wrap the ``dump`` function of a recursive type, to handle cycles and shared values.
 
-    Otherwise, the work could double with each level of a value such as ``[x, x]``.
+    A value that contains itself raises `ConversionError`. A large value that occurs several times
+    is converted only once, or the work could double with each level of a value such as ``[x, x]``.
     """
 
     def tracked_dump(value: Any) -> Any:

@@ -1,7 +1,7 @@
-"""Converts the items of a list: one by one, or as a column if they are scalars of one class.
+"""Converts the items of a list: one by one, or in bulk if they are scalars of one class.
 
-A column takes far fewer calls. Its results and checks are those of the conversion for single
-values, which also takes over if an item is unusual.
+The bulk path (a "column") needs far fewer function calls, and gives the same results. It falls back
+to converting one by one if an item needs special handling, as NaN does.
 """
 
 from __future__ import annotations
@@ -22,7 +22,11 @@ MIN_COLUMN_LENGTH = 16  # Shorter lists are faster item by item.
 def convert_items(
     convert: Convert, items: Iterable[Any], unchanged: type | None = None
 ) -> list[Any]:
-    """Return a new list of converted items. See `Conversion` for ``unchanged``."""
+    """Return ``[convert(item) for item in items]``, adding the item's index to any error.
+
+    ``unchanged`` is a class whose instances ``convert`` returns as they are, so the calls can be
+    skipped.
+    """
     if type(items) is list and len(items) >= MIN_COLUMN_LENGTH:
         if hasattr(convert, "convert_list"):  # The compiled `dump` of a record.
             return cast("list[Any]", convert.convert_list(items))
@@ -43,9 +47,10 @@ def convert_items(
 
 
 def _convert_column(cls: type, items: list[Any]) -> list[Any] | None:
-    """Convert items of the class ``cls`` in bulk: copy floats, encode strings, or decode bytes.
+    """Convert a list whose items all have the class ``cls``: `float`, `str` or `bytes`.
 
-    Return None if an item needs the conversion for single values, as NaN or invalid UTF-8 does.
+    Floats are copied, strings are encoded and bytes are decoded. Return None if the caller must
+    convert the items one by one instead, for example because of a NaN or invalid UTF-8.
     """
     if cls is float:
         return items.copy() if all(map(math.isfinite, items)) else None

@@ -1,7 +1,8 @@
-"""Reads an argument of ``barnacle call`` as the annotation of its parameter says.
+"""Parses an argument of ``barnacle call`` according to the annotation of its parameter.
 
 JSON has no enums, tuples, sets, dates or decimals, and the command does not know the annotations.
-So it also sends each argument as it was typed, and the worker makes the expected term of that.
+So it also sends each argument as it was typed, and the worker parses that string into the term that
+the parameter expects.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ def parse_json(text: str, parse_float: Callable[[str], Any] = float) -> Any:
 
 
 def term_for_text(text: str, conversion: Conversion) -> Any:
-    """Return the term that ``conversion`` expects for some JSON, or for a string without quotes."""
+    """Parse a command-line argument into the term that ``conversion.load`` expects.
+
+    ``text`` is JSON, or a string without quotes.
+    """
     try:
         value = parse_json(text, Decimal)  # As a float, 1.10 would lose its zero.
     except (ValueError, ArithmeticError):
@@ -52,7 +56,11 @@ def term_for_text(text: str, conversion: Conversion) -> Any:
 
 
 def _term_for(value: Any, conversion: Conversion, text: str | None) -> Any:
-    """Return the term for a JSON value. ``text`` is set if the value may also be a string."""
+    """Turn a parsed JSON value into the term that ``conversion.load`` expects.
+
+    If ``value`` does not fit, ``text`` is tried as an enum member, a date, a decimal or a string.
+    It is the argument as typed or the content of a JSON string, and None for other nested values.
+    """
     members = list(_members(conversion))
     for member in members:
         is_map = (dict,) in member.shapes
@@ -83,14 +91,21 @@ def _term_for(value: Any, conversion: Conversion, text: str | None) -> Any:
 
 
 def _inner_term(value: Any, conversion: Conversion) -> Any:
-    """Within JSON, a string needs quotes. A null is left to the conversion of the container."""
+    """Return the term for a value that is nested in a JSON array or object.
+
+    Unlike a whole argument, it counts as a string only if it was quoted. ``null`` is returned as
+    None, and checked later when the container is loaded.
+    """
     if value is None:
         return None
     return _term_for(value, conversion, value if type(value) is str else None)
 
 
 def _members(conversion: Conversion) -> Iterator[Conversion]:
-    """Yield the conversions whose terms a union or a wrapper passes on, or else the conversion."""
+    """Yield the conversions of a union's members, recursively, or else ``conversion`` itself.
+
+    A wrapper, such as a registered conversion, is treated like a union with one member.
+    """
     if not conversion.delegates:
         yield conversion
     for delegate in conversion.delegates:
@@ -98,7 +113,7 @@ def _members(conversion: Conversion) -> Iterator[Conversion]:
 
 
 def _accepts(conversion: Conversion, term: Any) -> bool:
-    """Return whether a term has the right type. It may still break a constraint."""
+    """Return whether ``term`` has a type that ``conversion`` loads. Constraints may still fail."""
     shape, expected = shape_of(term), conversion.all_shapes()
     if not expected or shape in expected or shape[:1] in expected:  # `Any` has no shapes.
         return True
@@ -118,7 +133,11 @@ def _untyped_term(value: Any) -> Any:
 
 
 def _member_name(enum: type[Enum], term: Any, text: str | None) -> str | None:
-    """Find a member by its name, as results show it, or else by its value."""
+    """Return the name of the enum member that the user typed, or None if there is no such member.
+
+    ``text`` is first compared with the members' names, ignoring case. Then ``term`` and ``text``
+    are compared with their values.
+    """
     if text is not None and text.lower() in map(str.lower, enum.__members__):
         return text
     choices = ((type(term), term), (str, text))
@@ -126,7 +145,7 @@ def _member_name(enum: type[Enum], term: Any, text: str | None) -> str | None:
 
 
 def _advice(member: Conversion) -> str | None:
-    """Return what to type for a conversion, unless that is obvious."""
+    """Return a hint on how to write this type on the command line, or None if it is obvious."""
     if member.fields or member.elements:
         return "write a JSON object" if (dict,) in member.shapes else "write a JSON array"
     if member.is_literal or any(shape[0] is bytes for shape in member.shapes):
@@ -172,16 +191,18 @@ def _dict_term(value: dict[str, Any], keys: Conversion, items: Conversion) -> Ma
 
 
 def _map_term(pairs: Iterable[tuple[Any, Any]]) -> Map:
+    # Unlike a dict, a `Map` accepts any keys, and stays fast if their hashes collide.
     try:
-        return Map(
-            pairs
-        )  # Unlike a dict, it takes any keys, and is not slow if their hashes clash.
+        return Map(pairs)
     except EncodeError as error:
         raise ConversionError(str(error)) from None
 
 
 def _has_tag(value: dict[str, Any], record: Conversion) -> bool:
-    """Return whether an object has the `Literal` fields of one of the records in a union."""
+    """Return whether a JSON object matches the `Literal` fields of a record class.
+
+    These fields identify the class among the members of a union. Missing fields are ignored.
+    """
     try:
         for name, field in record.fields.items():
             if field.is_literal and name in value:

@@ -25,7 +25,7 @@ logger = logging.getLogger("barnacle_trio.rpc")
 
 _LIBRARIES = {"annotated_types", "msgspec", "pydantic"}
 
-# Classes of these libraries by name, because they are imported only if the program uses them.
+# These libraries are optional and are not imported here, so their classes are matched by name.
 _USER_CODE = {"AfterValidator", "Not", "Predicate"}
 _CHECKED = {"AllowInfNan", "BaseMetadata", "UrlConstraints", "UuidVersion"}
 _CHECKED |= {*_USER_CODE, *PYDANTIC_MARKERS}
@@ -38,7 +38,7 @@ _UNCHECKABLE = {
     "PathType": "it depends on the machine",
     "Meta": "pydantic does not support it",
 }
-# These have a schema of their own, but it demands nothing of a value that has the annotated type.
+# These classes define a pydantic schema, but do not constrain a value of the annotated type.
 _ONLY_FORMATS = {"Discriminator", "EncodedBytes", "EncodedStr", "InstanceOf", "Json", "Tag"}
 _ONLY_FORMATS |= {"PlainSerializer", "SerializeAsAny", "WrapSerializer"}
 
@@ -47,7 +47,7 @@ _SCALARS = (str, bytes, int, float, Decimal, UUID, date, time, datetime, timedel
 
 
 def with_constraints(conversion: Conversion, annotation: Any, resolver: Resolver) -> Conversion:
-    """Make a conversion check the constraints of its annotation, if that has any."""
+    """Wrap ``conversion`` to check the annotation's constraints, such as ``Field(le=100)``."""
     members = alternatives(annotation)
     if any(member is Any and not metadata for member, metadata in members):
         return conversion
@@ -104,7 +104,11 @@ def skips_validation(annotation: Any) -> bool:
 def accepting_default(
     checked: Conversion, unchecked: Conversion, get_default: Callable[[], Any]
 ) -> Conversion:
-    """Exempt the default of a field from the field's constraints, as pydantic does."""
+    """Return a conversion that accepts a field's default even if it violates the constraints.
+
+    Pydantic does the same. ``checked`` and ``unchecked`` are the field's conversions with and
+    without the constraints.
+    """
 
     def is_default(value: Any) -> bool:
         try:
@@ -132,8 +136,8 @@ def accepting_default(
 
 
 def _membership_tests(members: list[Any], resolver: Resolver) -> list[Callable[[Any], bool]]:
-    """Return a function for each member of a union that tells whether a value belongs to it."""
-    if len(members) == 1:  # It also checks an int for `float`, and a tuple for `Sequence`.
+    """Return one predicate per member of a union, which tests whether a value has that type."""
+    if len(members) == 1:  # Check every value, even an int for `float` or a tuple for `Sequence`.
         return [lambda _value: True]
 
     def test_for(member: Any) -> Callable[[Any], bool]:
@@ -157,7 +161,10 @@ def _membership_tests(members: list[Any], resolver: Resolver) -> list[Callable[[
 
 
 def _has_tags(value: dict[str, Any], record: Conversion) -> bool:
-    """Return whether a dict matches the `Literal` fields of one record in a union."""
+    """Return whether a dict matches the `Literal` fields of a `TypedDict`.
+
+    These fields identify the class among the members of a union. Missing fields are ignored.
+    """
     try:
         for name, field in record.fields.items():
             if field.is_literal and name in value:
@@ -168,13 +175,20 @@ def _has_tags(value: dict[str, Any], record: Conversion) -> bool:
 
 
 def _class_names(item: Any) -> set[str]:
-    """Return the names of the libraries' classes that a metadata item is, or is an instance of."""
+    """Return the names of the class and the base classes of an `Annotated` metadata item.
+
+    Only classes from pydantic, annotated_types and msgspec are included. The item can be a class or
+    an instance.
+    """
     classes = (item if isinstance(item, type) else type(item)).__mro__
     return {cls.__name__ for cls in classes if cls.__module__.partition(".")[0] in _LIBRARIES}
 
 
 def _flatten(metadata: Iterable[Any]) -> list[Any]:
-    """Replace groups, such as ``Field(...)``, by their items, and apply ``SkipValidation``."""
+    """Return `Annotated` metadata as a flat list, expanding groups such as ``Field(...)``.
+
+    ``SkipValidation`` discards all items that precede it.
+    """
     items = []
     for item in metadata:
         names = _class_names(item)
@@ -190,7 +204,10 @@ def _flatten(metadata: Iterable[Any]) -> list[Any]:
 
 
 def _is_checkable(member: Any, item: Any) -> bool:
-    """Return whether an item is a constraint that can be checked. Warn of other constraints."""
+    """Return whether ``item`` in ``Annotated[member, item]`` is a constraint that we can check.
+
+    If it is a constraint that cannot be checked, log a warning.
+    """
     names = _class_names(item)
     if member is NoneType:  # Pydantic passes None to no other constraint of `T | None`.
         return "AfterValidator" in names
@@ -205,7 +222,10 @@ def _is_checkable(member: Any, item: Any) -> bool:
 
 
 def _validators(member: Any, metadata: Sequence[Any], *, is_strict: bool) -> Iterator[Convert]:
-    """Yield functions that return the validated value, or raise pydantic's error."""
+    """Yield the functions that check the constraints in ``Annotated[member, *metadata]``.
+
+    Each function returns the validated value, or raises pydantic's `ValidationError`.
+    """
     constraints = [item for item in _flatten(metadata) if _is_checkable(member, item)]
     for is_user_code, group in groupby(constraints, lambda c: bool(_class_names(c) & _USER_CODE)):
         if is_user_code:
@@ -216,7 +236,11 @@ def _validators(member: Any, metadata: Sequence[Any], *, is_strict: bool) -> Ite
 
 
 def _built_in_validator(member: Any, constraints: list[Any]) -> Convert | None:
-    """Check adjacent constraints together: pydantic strips a string before it checks its length."""
+    """Return one function that checks several built-in constraints, or None if none is usable.
+
+    They are checked together because they interact: for example, pydantic strips a string before it
+    checks the length.
+    """
     adapters = [(item, _adapter(member, item)) for item in constraints]
     usable = [(item, adapter) for item, adapter in adapters if adapter is not None]
     if not usable:
@@ -251,7 +275,7 @@ def _user_validator(member: Any, constraint: Any, *, is_strict: bool) -> Convert
     from pydantic import AfterValidator, ValidationError
 
     label = _label(member, constraint)
-    may_mutate = member not in _SCALARS and isinstance(constraint, AfterValidator)  # It may sort.
+    may_mutate = member not in _SCALARS and isinstance(constraint, AfterValidator)  # E.g. `sort()`.
     # A validator may not expect None: as the value, or in place of the other fields in its `info`.
     takes_info = adapter.core_schema.get("function", {}).get("type") == "with-info"
     not_applicable = (TypeError, AttributeError) if takes_info or member is NoneType else ()
@@ -280,7 +304,10 @@ def _user_validator(member: Any, constraint: Any, *, is_strict: bool) -> Convert
 
 
 def _adapter(member: Any, *constraints: Any) -> Any:
-    """Return pydantic's `TypeAdapter` for constraints, or warn and return None."""
+    """Return a pydantic `TypeAdapter` that checks ``constraints`` for the type ``member``.
+
+    If pydantic is missing or cannot check them, log a warning and return None.
+    """
     base: Any = member if member in _SCALARS or is_url(member) else Any
     try:
         from pydantic import TypeAdapter

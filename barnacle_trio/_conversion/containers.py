@@ -59,7 +59,10 @@ def _build_map(keys: list[Any], values: list[Any]) -> dict[Any, Any] | Map:
 
 
 def _check_keys(keys: list[Any], role: str) -> None:
-    """Check that a dict or a set can hold all of the converted keys."""
+    """Raise `ConversionError` if keys are unhashable or equal, or if too many hashes collide.
+
+    ``role`` is the word for a key in the message: "key" for a dict, or "member" for a set.
+    """
     try:
         hashes = list(map(hash, keys))
     except TypeError as error:
@@ -128,7 +131,11 @@ def _element_conversions(annotation: Any, resolver: Resolver, count: int) -> lis
 
 
 def _require(cls: type, value: Any) -> Any:
-    """Return the container to convert. An abstract class accepts all of its implementations."""
+    """Return ``value`` as an instance of the container class ``cls``, or raise `ConversionError`.
+
+    For an abstract class such as `Sequence`, any implementation except strings and bytes is
+    returned as it is. For a concrete class, an instance of a subclass is copied.
+    """
     if type(value) is cls:
         return value
     if cls.__module__ != abc.__name__:

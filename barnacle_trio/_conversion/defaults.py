@@ -14,7 +14,7 @@ from .hints import name_of, union_members
 
 @dataclass(frozen=True)
 class DefaultsToNone:
-    """Stands for the annotation of a parameter or a field whose default is None."""
+    """Wraps the annotation of a parameter such as ``x: str = None``, so that it accepts None."""
 
     annotation: Any
 
@@ -23,7 +23,10 @@ class DefaultsToNone:
 
 
 def needs_none(annotation: Any, resolver: Resolver) -> bool:
-    """Return whether None must be added to an annotation. In Gleam, that would be another type."""
+    """Return whether a parameter or field that defaults to None needs ``| None`` in its type.
+
+    The result is always False in the Gleam style, where an optional value has a different encoding.
+    """
     members = union_members(annotation)
     return resolver.style != "gleam" and NoneType not in members and Any not in members
 
@@ -35,7 +38,7 @@ def defaults_to_none_conversion(hint: DefaultsToNone, resolver: Resolver) -> Con
 
 def or_none(other: Conversion) -> Conversion:
     @cache
-    def is_nil_unused() -> bool:  # It is a value of `Atom`, and of some enums.
+    def is_nil_unused() -> bool:  # `Atom` and some enums use nil for a value of their own.
         try:
             other.load(None)
         except ConversionError:

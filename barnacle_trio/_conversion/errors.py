@@ -38,12 +38,12 @@ class ConversionError(BarnacleError, ValueError):
         self._position = ""
 
     def within(self, name: str) -> Self:
-        """Put the name of a field or a parameter in front of the position, and return the error."""
+        """Prepend a field or parameter name to the path in the message, and return ``self``."""
         self._position = f".{name}{self._position}"
         return self
 
     def at(self, key: object) -> Self:
-        """Put an index or a key in front of the position, and return the error."""
+        """Prepend ``[key]`` to the path in the message, and return ``self``."""
         self._position = f"[{quote(key)}]{self._position}"
         return self
 
@@ -59,7 +59,11 @@ class ConversionError(BarnacleError, ValueError):
 def mismatch(
     expected: str, got: object, advice: str = "", *, classes: Iterable[type] = ()
 ) -> ConversionError:
-    """Return the error for a wrong value. ``classes`` are those that ``expected`` stands for."""
+    """Return an error that reads "expected <expected>, got <type of got>: <advice>".
+
+    ``classes`` are the expected classes. If ``got`` has a different class of the same name, as
+    after a module was reloaded, the message explains that instead.
+    """
     actual = type(got)
     for cls in classes:
         if cls is not actual and cls.__name__ == actual.__name__:
@@ -82,7 +86,10 @@ def wrong_class(cls: type, value: object) -> ConversionError:
 
 
 def call_user_code(name: str, function: Callable[..., Any], /, *args: Any) -> Any:
-    """Call a constructor or a user's conversion, and raise its exception as `ConversionError`."""
+    """Call a user's constructor or conversion function, wrapping errors in `ConversionError`.
+
+    ``name`` is the name of the type, for the message.
+    """
     try:
         return function(*args)
     except Exception as error:
@@ -90,7 +97,11 @@ def call_user_code(name: str, function: Callable[..., Any], /, *args: Any) -> An
 
 
 def raise_rejected(name: str, error: Exception, inputs: object) -> NoReturn:
-    """Raise the error for an exception from user code that has received ``inputs``."""
+    """Raise a `ConversionError` for ``error``, which user code raised while converting a value.
+
+    ``name`` is the name of the type. ``inputs`` are the arguments of the user code, which are
+    redacted from the message. A `RecursionError` is re-raised unchanged.
+    """
     if isinstance(error, RecursionError):
         raise error
     if isinstance(error, getattr(sys.modules.get("pydantic_core"), "ValidationError", ())):
@@ -99,7 +110,7 @@ def raise_rejected(name: str, error: Exception, inputs: object) -> NoReturn:
 
 
 def rejected(name: str, error: Exception, inputs: object) -> ConversionError:
-    """Return the error for an exception that creating an instance of ``name`` raised."""
+    """Return an "invalid <name>" error that quotes ``error``, with ``inputs`` redacted."""
     message = cut_middle(_hide_inputs(str(error), inputs))
     return ConversionError(f"invalid {name}: {type(error).__name__}: {message}")
 
@@ -109,7 +120,7 @@ def rejected_by_pydantic(name: str, error: Any) -> ConversionError:
     first = error.errors()[0]
     message = first["msg"]
     if first["type"] in ("value_error", "assertion_error") or "url" not in first:
-        message = _hide_inputs(message, first["input"])  # A validator has written it.
+        message = _hide_inputs(message, first["input"])  # A user's validator wrote the message.
     problem = ConversionError(f"invalid {name}: {cut_middle(message)}")
     for part in reversed(first["loc"]):
         if isinstance(part, str) and part.isidentifier():
@@ -120,7 +131,7 @@ def rejected_by_pydantic(name: str, error: Any) -> ConversionError:
 
 
 def _hide_inputs(message: str, inputs: object) -> str:
-    """Remove the strings and numbers in ``inputs`` from a message that user code has written."""
+    """Redact the strings and numbers in ``inputs`` from the message of a user's exception."""
     if len(message) > MAX_SEARCHED_CHARACTERS:
         return f"a message of {len(message)} characters"
     texts = _texts_within(inputs)
@@ -135,7 +146,7 @@ def _hide_inputs(message: str, inputs: object) -> str:
 
 
 def _texts_within(inputs: object) -> set[str]:
-    """Return the forms in which a message could show the strings and numbers in a value."""
+    """Return the strings and numbers nested in ``inputs``, as they might appear in a message."""
     texts, values = set(), [inputs]
     for value in values:
         if isinstance(value, str | bytes):
@@ -158,7 +169,10 @@ def _parts_of(value: object) -> Iterable[object]:
 
 
 def quote(key: object) -> str:
-    """Show a key, an index or a tag, which is a part of a position or of a type."""
+    """Format a dict key, an index or a tag for an error message.
+
+    If it is long or not a simple scalar, only its type is described.
+    """
     if type(key) is bytes:
         with suppress(UnicodeDecodeError):
             key = key.decode()

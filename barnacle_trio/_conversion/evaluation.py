@@ -26,10 +26,10 @@ _EVALUATION_ERRORS = (NameError, AttributeError, SyntaxError, TypeError)
 
 @dataclass(frozen=True)
 class Deferred:
-    """An annotation that is evaluated only when it is converted.
+    """An unevaluated annotation, with the namespace in which to evaluate it later.
 
-    It is the name of a recursive alias within that alias, or it has failed before. A failure does
-    not matter if it is in a `ClassVar`, or in another annotation that is not a field.
+    It is used where a recursive alias refers to itself, and for annotations whose evaluation has
+    failed. The failure is raised only if the annotation is needed, which a `ClassVar` never is.
     """
 
     annotation: Any
@@ -47,7 +47,7 @@ class Deferred:
 
 @dataclass(frozen=True)
 class Namespace:
-    """The names that the annotations of a class, a function or a type alias can use."""
+    """The global and local names for evaluating the annotations of a class, function or alias."""
 
     owner: Any
     global_names: dict[str, Any] = field(compare=False, repr=False)
@@ -60,7 +60,7 @@ class Namespace:
         return self.defer_names(hints["value"])
 
     def defer_names(self, annotation: Any) -> Any:
-        """Bind the strings within an annotation to this namespace."""
+        """Replace each forward reference in an annotation with a `Deferred` for this namespace."""
         if isinstance(annotation, ForwardRef):
             return Deferred(annotation.__forward_arg__, self)
         if isinstance(annotation, str):
@@ -97,7 +97,10 @@ def alias_value(alias: Any) -> Any:
 
 
 def class_hints(cls: type) -> dict[str, Any]:
-    """Return the annotations of a class and its bases. Those that fail are `Deferred`."""
+    """Return the evaluated annotations of a class and its bases.
+
+    An annotation that cannot be evaluated is returned as a `Deferred`, instead of raising.
+    """
     hints = {}
     for base in reversed(cls.__mro__):
         namespace = namespace_of(base)
@@ -118,7 +121,7 @@ def function_hints(function: Any) -> dict[str, Any]:
 
 
 def map_arguments(function: Callable[[Any], Any], annotation: Any) -> Any:
-    """Return ``list[function(int)]`` for ``list[int]``, and so on."""
+    """Apply ``function`` to each type argument: ``list[int]`` becomes ``list[function(int)]``."""
     origin, arguments = get_origin(annotation), get_args(annotation)
     if origin is Literal or not arguments:
         return annotation

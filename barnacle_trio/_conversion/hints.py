@@ -33,7 +33,7 @@ _Metadata: TypeAlias = tuple[Any, ...]
 # These are compared by name, because `typing_extensions` has its own versions of them.
 _QUALIFIERS = frozenset({"Final", "NotRequired", "ReadOnly", "Required"})
 
-# These names of pydantic only select a validator. The values have built-in types.
+# These pydantic types only select a validator. At run time, their values have built-in types.
 PYDANTIC_MARKERS = {
     "EmailStr": str,
     "PastDate": date,
@@ -91,18 +91,21 @@ def name_of(annotation: Any) -> str:
 
 
 def qualifier_of(annotation: Any) -> str | None:
-    """Return ``"Required"`` for ``Required[int]``, and so on."""
+    """Return the name of the outer qualifier, such as ``"Required"`` or ``"Final"``, or None."""
     name = getattr(get_origin(annotation), "_name", None)
     return name if name in _QUALIFIERS else None
 
 
 def unwrap(annotation: Any) -> Any:
-    """Remove the outer layers of an annotation that do not change its terms."""
+    """Strip the wrappers that do not affect encoding: `Annotated`, `NewType`, aliases and so on."""
     return _peel(annotation, ())[0]
 
 
 def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
-    """Return the unwrapped annotation, and the metadata of the removed layers, innermost first."""
+    """Like `unwrap`, but also return the `Annotated` metadata that was stripped.
+
+    The metadata is ordered from the innermost wrapper outwards, and ends with ``metadata``.
+    """
     origin = class_of(annotation)
     if annotation is None:
         inner: Any = NoneType
@@ -134,7 +137,10 @@ def _is_pydantic_name(annotation: Any, names: Container[str | None]) -> bool:
 
 
 def alternatives(annotation: Any, metadata: _Metadata = ()) -> list[tuple[Any, _Metadata]]:
-    """Return each member of a union with the metadata that applies to it. Others have one."""
+    """Return a pair of type and `Annotated` metadata for each member of a union.
+
+    For an annotation that is not a union, the list has a single pair.
+    """
     annotation, metadata = _peel(annotation, metadata)
     if not is_union(annotation):
         return [(annotation, metadata)]
@@ -151,7 +157,10 @@ def union_members(annotation: Any) -> list[Any]:
 
 
 def field_hints(annotation: Any) -> dict[str, Any]:
-    """Return the annotations of a class, with the type arguments of it and its bases filled in."""
+    """Return the annotations of a class and its bases, with type variables substituted.
+
+    For ``Box[int]``, a field that is declared as ``item: T`` has the annotation ``int``.
+    """
     cls = class_of(annotation)
     hints, own = class_hints(cls), own_annotations(cls)
 
@@ -172,7 +181,7 @@ def field_hints(annotation: Any) -> dict[str, Any]:
 
 
 def replace_self(annotation: Any, record: Any) -> Any:
-    """Replace `Self` in the annotation of a field with the annotation of its record."""
+    """Replace `Self` in a field's annotation with ``record``, the class that has the field."""
     if annotation is Self:
         return record
     return map_arguments(lambda argument: replace_self(argument, record), annotation)

@@ -1,4 +1,4 @@
-"""The outermost kinds of term of a conversion, which callers and workers compare."""
+"""Summarizes a conversion as kinds of term, so that callers and workers can compare types."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ _KINDS: dict[Any, str] = {
 
 
 def kinds_of(conversion: Conversion) -> tuple[frozenset[str], frozenset[str]] | tuple[None, None]:
-    """Return the kinds that ``dump`` may return, and the kinds that ``load`` may accept."""
+    """Return the kinds of term that a conversion can produce, and the kinds that it can accept.
+
+    A kind is the name of a term's outermost type, such as ``"map"``. None means every kind.
+    """
     if not conversion.shapes and not conversion.delegates:  # `Any`
         return None, None
 

@@ -1,4 +1,4 @@
-"""What records need to know about pydantic's models and dataclasses, and about SQLModel."""
+"""Inspects pydantic models, pydantic dataclasses and SQLModel classes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from barnacle_trio._errors import ConfigurationError
 from .hints import class_of, imported_class, is_subclass
 
-# The keys and the values in a core schema with which validation may return another value.
+# If a core schema has one of these keys or key-value pairs, validation may change the value.
 _CHANGING_KEYS = (
     *("function", "custom_init", "post_init", "coerce_numbers_to_str"),
     *("to_lower", "to_upper", "strip_whitespace"),
@@ -44,7 +44,7 @@ def is_pydantic_field(default: Any) -> bool:
 
 def require_usable(model: Any) -> None:
     version = sys.modules["pydantic"].VERSION
-    if tuple(map(int, version.split(".")[:2])) < (2, 11):  # It added `by_name`.
+    if tuple(map(int, version.split(".")[:2])) < (2, 11):  # 2.11 added `by_name`.
         raise ConfigurationError(f"{model.__name__} needs pydantic 2.11 or later, got {version}")
     if model.model_rebuild(raise_errors=False) is False:
         raise ConfigurationError(
@@ -53,7 +53,7 @@ def require_usable(model: Any) -> None:
 
 
 def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the name under which the constructor takes each field."""
+    """Map each pydantic field's name to its keyword in the constructor, which may be an alias."""
     names = {name: name for name in fields}
     if not (config.get("validate_by_name") or config.get("populate_by_name")):
         for name, field in fields.items():
@@ -86,7 +86,10 @@ def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:
 
 
 def may_change_values(schema: Any) -> bool:
-    """Return whether validation with a core schema may change a value that has the right type."""
+    """Return whether validating with a pydantic core schema may modify an already valid value.
+
+    For example, the schema may call a user's validator or strip whitespace.
+    """
     if isinstance(schema, list | tuple):
         return any(map(may_change_values, schema))
     if not isinstance(schema, dict):

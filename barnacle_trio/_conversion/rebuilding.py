@@ -25,7 +25,10 @@ _thread = _CheckState()
 
 
 def refusing_changes(conversion: Conversion) -> Conversion:
-    """Make ``dump`` rebuild the value from its term, and fail if the copy has a different term."""
+    """Wrap ``conversion`` so that ``dump`` rejects a value that would change in a round trip.
+
+    It loads the term as the receiver would, dumps the result again, and compares the two terms.
+    """
 
     def dump(value: Any) -> Any:
         if _thread.is_checking:  # The check of an outer record includes this one.
@@ -51,7 +54,7 @@ def refusing_changes(conversion: Conversion) -> Conversion:
 
 
 def _compare(sent: Any, rebuilt: Any) -> None:
-    """Raise `ConversionError` with the position of the first difference between two terms."""
+    """Raise `ConversionError` if two terms differ, with the path to the first difference."""
     if sent == rebuilt or _is_same_datetime(sent, rebuilt):
         return
 
@@ -75,7 +78,10 @@ def _compare(sent: Any, rebuilt: Any) -> None:
 
 
 def _is_same_datetime(sent: Any, rebuilt: Any) -> bool:
-    """Ignore the name of the zone, which a datetime with a fixed offset does not keep."""
+    """Return whether both terms are DateTime structs with the same local time and UTC offset.
+
+    The name of the zone is ignored, because a datetime with a fixed offset does not keep it.
+    """
     load = structs.CONVERSIONS[datetime].load
     return (
         is_struct(sent, structs.DATETIME)

@@ -1,4 +1,4 @@
-"""Records: maps with atom keys for Elixir, and tagged tuples for Gleam."""
+"""Dataclasses, models and other records, sent as maps to Elixir or as tagged tuples to Gleam."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def exception_conversion(annotation: Any, resolver: Resolver) -> Conversion:
 
 
 def root_model_conversion(cls: Any, resolver: Resolver) -> Conversion:
-    """A pydantic ``RootModel`` is sent as its only field."""
+    """Return the conversion for a pydantic ``RootModel``, which is sent as its ``root`` value."""
     record = inspect_record(cls)
     resolver = resolver.for_fields(checks_constraints=False)
     root = resolver.resolve(replace_self(record.fields[0].annotation, cls))
@@ -84,7 +84,12 @@ def _map_conversion(
     *,
     may_compile: bool,
 ) -> Conversion:
-    """``nullable`` has the names of fields such as ``x: str = None``."""
+    """Return a conversion that sends a record, such as a dataclass, as a map with atom keys.
+
+    ``conversions`` has the conversion of each field. ``nullable`` lists the fields that accept None
+    only because it is their default, as in ``x: str = None``. ``may_compile`` allows the use of the
+    compiled extension.
+    """
     # These loops run for every field of every record, so they look up as little as possible.
     classes, get, check = record.classes, record.get, record.check
     required = {field.name for field in record.fields if field.is_required}
@@ -152,7 +157,7 @@ def _map_conversion(
 
 
 def get_by_text_key(term: Any, name: str) -> Any:
-    """Return the value of a map's key that is a binary, or `MISSING`."""
+    """Look up ``name`` in a map as a `bytes` or `str` key. Return `MISSING` if it is absent."""
     item = term.get(name.encode(), MISSING)
     return term.get(name, MISSING) if item is MISSING else item
 
@@ -207,7 +212,11 @@ def _gleam_tag(class_name: str) -> str:
 
 
 def _as_record(record: RecordClass, value: Any) -> Any:
-    """Accept a subclass of `dict` for a `TypedDict`, and refuse any other class."""
+    """Handle a value whose class is not the annotated record class.
+
+    If a `TypedDict` is expected, copy an instance of a `dict` subclass to a plain dict. Otherwise,
+    raise `ConversionError`.
+    """
     if dict in record.classes and isinstance(value, dict):
         return as_exactly(dict, value)
     raise _wrong_record(record, value)

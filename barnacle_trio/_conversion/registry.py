@@ -104,7 +104,7 @@ class _Resolver:
         self._checks_constraints = True
         self._records_check_constraints = True
         self._conversions: dict[tuple[Any, bool, bool], Conversion] = {}
-        self._unfinished: dict[Conversion, bool] = {}  # Whether each was needed for itself.
+        self._unfinished: dict[Conversion, bool] = {}  # True if the type has referred to itself.
         self._callbacks: list[Callable[[], None]] = []
 
     def resolve_completely(self, annotation: Any) -> Conversion:
@@ -125,7 +125,7 @@ class _Resolver:
         self._callbacks.append(callback)
 
     def for_fields(self, *, checks_constraints: bool) -> Resolver:
-        resolver = copy.copy(self)  # They share the conversions and the callbacks.
+        resolver = copy.copy(self)  # The copy shares the conversions and the callbacks.
         resolver._checks_constraints = checks_constraints and self._records_check_constraints
         return resolver
 
@@ -150,7 +150,8 @@ class _Resolver:
                 self._unfinished[self._conversions[key]] = True
             return self._conversions[key]
 
-        # A recursive type finds this placeholder, whose functions call their later replacements.
+        # A type that refers to itself gets this placeholder. Its attributes are replaced below,
+        # and the lambdas then forward to the real functions.
         conversion: Conversion = Conversion(
             name_of(annotation),
             dump=lambda value: conversion.dump(value),

@@ -186,7 +186,7 @@ def path_conversion(cls: type[PurePath], _resolver: Resolver) -> Conversion:
     return Conversion(cls.__name__, dump, load, {concrete_class}, {(bytes,)})
 
 
-# The usual class of the input of each function that columns and compiled loops can do without.
+# For an input of the given class, bulk and compiled code can do the function's work inline.
 USUAL_INPUTS: dict[Convert, type] = {
     dump_str: str,
     load_str: bytes,

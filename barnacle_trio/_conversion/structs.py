@@ -143,7 +143,7 @@ def _zone_fields(value: datetime, offset: timedelta) -> _Struct:
 
 
 def _fixed_zone_name(offset: timedelta) -> str:
-    """Name a fixed offset, if possible as the time zone database does."""
+    """Return a time zone name for a UTC offset, such as ``Etc/GMT-2`` or ``UTC+05:30``."""
     hours, remainder = divmod(offset, _ONE_HOUR)
     if offset and not remainder and -12 <= hours <= 14:
         return f"Etc/GMT{-hours:+}"  # These names have the opposite sign.
@@ -167,7 +167,7 @@ def _load_datetime(struct: _Struct) -> datetime:
 
 
 def _find_zone(struct: _Struct) -> ZoneInfo | None:
-    """Return the zone of a DateTime, unless it is unknown or only a fixed offset."""
+    """Return the time zone of an Elixir DateTime, or None if it is unknown or a fixed offset."""
     name = struct.get(_TIME_ZONE)
     if name == _UTC_ZONE and next(iter(struct)) is _TIME_ZONE:  # See `_dump_datetime`.
         return known_zone(b"UTC")

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from .errors import wrong_class
 
-# These return an instance of exactly the class. `str(value)` would ask the subclass instead.
+# These return an instance of exactly the class. `str(value)` would call the subclass's method.
 _COPIES: dict[type, Callable[[Any], Any]] = {
     str: str.__str__,
     bytes: bytes.__bytes__,
@@ -32,8 +32,11 @@ _COPIES: dict[type, Callable[[Any], Any]] = {
 
 
 def built_in_base(cls: type) -> type | None:
-    """Return the supported type of the standard library that a class is derived from."""
-    if cls is bool:  # It is more than an int.
+    """Return the supported standard type that ``cls`` inherits from, or None.
+
+    For example, the result for `defaultdict` is `dict`.
+    """
+    if cls is bool:  # A bool must not be accepted as an int.
         return None
     return next((base for base in cls.__mro__[1:] if base in _COPIES), None)
 

@@ -33,7 +33,10 @@ def union_conversion(annotation: Any, resolver: Resolver) -> Conversion:
 
 
 def _is_redundant_literal(member: Any, members: list[Any]) -> bool:
-    """Return whether other members include this one, as in ``Literal["auto"] | str``."""
+    """Return whether ``member`` is a `Literal` that the union's other members already cover.
+
+    An example is ``Literal["auto"] | str``.
+    """
     return get_origin(member) is Literal and all(
         type(value) in members for value in get_args(member)
     )
@@ -74,7 +77,10 @@ def _plain_union(name: str, members: list[Any], resolver: Resolver) -> Conversio
 
 
 class _Union:
-    """A union whose terms are the terms of its members, without a wrapper."""
+    """Converts the values of a union type, by choosing the member that fits each value or term.
+
+    Nothing is added to the term to identify the member, so the members' terms must be distinct.
+    """
 
     def __init__(self, name: str, members: list[Conversion]) -> None:
         self._name = name
@@ -86,7 +92,10 @@ class _Union:
         self._by_tag: dict[Shape, Conversion] = {}
 
     def index_members(self) -> None:
-        """Fill the tables, or raise `ConfigurationError` if two members look alike."""
+        """Build the tables that find a member by the class of a value or the shape of a term.
+
+        Raises `ConfigurationError` if the terms of two members cannot be distinguished.
+        """
         records = [member for member in self._members if member.fields]
         if len(records) > 1:
             self._index_records(records)
@@ -160,8 +169,8 @@ class _Union:
         if member is not None:
             return member.load(term)
 
-        # For example, `float` accepts an integer, and `str` an atom. Containers get no such
-        # attempts, which would take exponential time in a recursive type.
+        # For example, `float` accepts an integer, and `str` an atom. Containers are not tried
+        # this way, because that would take exponential time in a recursive type.
         if type(term) not in (list, tuple) and not is_map(term):
             for member in self._members:
                 with suppress(ConversionError):
@@ -192,7 +201,7 @@ class _Union:
 
 
 def _overlap(first: Conversion, second: Conversion) -> bool:
-    """Return whether a term can belong to both conversions."""
+    """Return whether two conversions can produce the same term, which makes a union ambiguous."""
     pairs = product(first.all_shapes(), second.all_shapes())
     return any(one[: len(other)] == other[: len(one)] for one, other in pairs)
 

@@ -1,4 +1,4 @@
-"""Values under `Any`. Only types that the term itself identifies can be sent."""
+"""Values annotated as `Any`. A value can be sent only if its term reveals its Python type."""
 
 from __future__ import annotations
 

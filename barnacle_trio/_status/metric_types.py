@@ -52,7 +52,11 @@ class Metric:
 
 
 class HistogramSample(NamedTuple):
-    """``counts`` has the number of values up to each bound, and then the number of all values."""
+    """The values of a histogram for one combination of labels.
+
+    ``counts`` is cumulative: it has the number of observations up to each bucket's upper bound,
+    followed by the number of all observations. ``total`` is the sum of the observations.
+    """
 
     labels: Mapping[str, str]
     counts: Sequence[int]
@@ -60,7 +64,11 @@ class HistogramSample(NamedTuple):
 
 
 class Histogram(NamedTuple):
-    """A histogram of seconds. It is not a `Metric`, whose users rely on there being two kinds."""
+    """A histogram of durations. ``bounds`` has the upper bound of each bucket, in seconds.
+
+    This is a separate class because user code may assume that every `Metric` is a counter or a
+    gauge.
+    """
 
     name: str
     text: str
@@ -72,6 +80,6 @@ class Histogram(NamedTuple):
         return self.name.replace(".", "_") + "_seconds"
 
     def buckets(self, sample: HistogramSample) -> list[tuple[str, int]]:
-        """Return a sample's counts, each with its label ``le`` for Prometheus."""
+        """Return the Prometheus label ``le`` and the cumulative count of each bucket."""
         labels = [*(str(float(bound)) for bound in self.bounds), "+Inf"]
         return list(zip(labels, sample.counts, strict=True))

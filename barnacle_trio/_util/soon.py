@@ -14,11 +14,11 @@ from .host_loop import host_loop
 
 
 class Soon:
-    """The functions that are waiting to be called in one Trio run.
+    """A queue of callbacks that run without waking a task. Each Trio run has one such queue.
 
-    A connection handles the data of each read in a ``with`` block of this object. The functions
-    that are added meanwhile are called at the end of the block, and so are those that they add. Any
-    further ones wait for the next occasion.
+    A connection handles the data of each read inside ``with soon:``. When the block exits, it runs
+    the queued callbacks, and then the callbacks that they have queued. Callbacks that are queued
+    during this second round wait for the next `flush`.
     """
 
     def __init__(self) -> None:
@@ -26,10 +26,11 @@ class Soon:
         self._is_in_block = False
 
     def try_call(self, function: Callable[[], object]) -> bool:
-        """Call a function after the current read, or else from the asyncio loop that hosts Trio.
+        """Queue ``function`` to run soon, and return whether that was possible.
 
-        Return False if there is neither, so that the caller needs a task. The function must not
-        raise, and must not depend on the current task or context.
+        It runs when the current ``with`` block exits, or else in a callback of the asyncio loop
+        that hosts Trio. If there is no such block or loop, the caller must wake a task instead.
+        ``function`` must not raise, and must not depend on the current task or context.
         """
         if not self._is_in_block:
             loop = host_loop.get()
@@ -43,7 +44,7 @@ class Soon:
 
     @trio.lowlevel.enable_ki_protection
     def flush(self) -> None:
-        """Call the waiting functions, but not those that they add."""
+        """Run the queued callbacks. Any callbacks that they queue are left for the next flush."""
         functions, self._functions = self._functions, []
         for function in functions:
             function()
