@@ -21,7 +21,7 @@ Arguments: TypeAlias = tuple[list[Any], dict[str, Any]]
 
 
 def check_batchable(signature: Signature) -> None:
-    """Raise `ConfigurationError` if the calls of a function cannot form batches."""
+    """Raise `ConfigurationError` if a function with this signature cannot use ``batch=``."""
     if signature.is_stream:
         raise ConfigurationError(
             f"batch= needs a function that returns, but {signature.name}() yields: remove batch="
@@ -34,12 +34,15 @@ def check_batchable(signature: Signature) -> None:
 
 
 def warn_of_scalar_parameters(name: str, parameters: Iterable[inspect.Parameter]) -> None:
-    """Warn of the parameters of an implementation that get lists, but seem to expect one value."""
+    """Log a warning if a batch implementation has parameters that look like single values.
+
+    Each parameter gets a list, so an annotation such as ``int`` is probably a mistake.
+    """
     if names := [parameter.name for parameter in parameters if _is_scalar(parameter)]:
         logger.warning(
             "with batch=, the implementation of %s() gets a list for each parameter, but seems to "
-            "expect a single value for: %s. A list such as [False] is true. Remove the parameter "
-            "from the declaration, or write an implementation that takes a list for it",
+            "expect a single value for: %s. For example, [False] would count as true. Remove the "
+            "parameter from the declaration, or write an implementation that takes a list for it",
             name,
             ", ".join(names),
         )
@@ -53,14 +56,20 @@ def _is_scalar(parameter: inspect.Parameter) -> bool:
 
 
 def call_with_lists(function: Callable[..., Any], calls: Sequence[Arguments]) -> Any:
-    """Call a batch implementation with the arguments of some calls, and return what it returns."""
+    """Call ``function`` once for several calls, with a list of their values for each parameter.
+
+    For the calls ``f(1, x=2)`` and ``f(3, x=4)``, this returns ``function([1, 3], x=[2, 4])``.
+    """
     positional = [list(values) for values in zip(*(args for args, _ in calls), strict=True)]
     keywords = {name: [kwargs[name] for _, kwargs in calls] for name in calls[0][1]}
     return function(*positional, **keywords)
 
 
 def split_results(name: str, results: Any, count: int) -> list[Any]:
-    """Return the results of a batch of ``count`` calls as a list, or raise `TypeError`."""
+    """Convert the return value of a batch implementation to a list with one result per call.
+
+    Raises `TypeError` unless ``results`` is a sequence or an array of length ``count``.
+    """
     # A data frame is like an array too, but iterating over it yields the names of its columns.
     is_array = getattr(results, "ndim", 0) > 0 and not hasattr(results, "columns")
     is_sequence = isinstance(results, Sequence) and not isinstance(results, (str, bytes))
@@ -88,7 +97,10 @@ def split_results(name: str, results: Any, count: int) -> list[Any]:
 def call_as_batch(
     signature: Signature, function: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Run one call as a batch of one. Return its result, or a coroutine for an async function."""
+    """Call a batch implementation with the arguments of a single call, and return its result.
+
+    If ``function`` is async, this returns a coroutine that produces the result.
+    """
     signature.check_binding(args, kwargs)
     results = call_with_lists(function, [signature.with_defaults(args, kwargs)])
     if inspect.isawaitable(results):

@@ -22,15 +22,18 @@ MAX_CACHED_SHAPES = 64  # For each worker of a function.
 
 
 class Binding(NamedTuple):
-    """Where the positional arguments of a call go."""
+    """Which of the worker's parameters receives each positional argument of a call."""
 
     targets: list[Parameter]  # The worker's parameter for each argument.
-    kept: int  # This many of the worker's parameters get their argument by position.
+    kept: int  # How many arguments stay positional. The others are passed as keywords.
     has_rename: bool  # Whether an argument goes to a parameter with another name.
 
 
 def bind(caller: Declaration, worker: Declaration, count: int, keywords: list[str]) -> Binding:
-    """Bind ``count`` positional arguments, and the keywords.
+    """Match a call's arguments to the parameters of the worker's version of the function.
+
+    The call has ``count`` positional arguments, and keyword arguments named ``keywords``. It was
+    written for the ``caller`` version, whose parameters may differ in order or in name.
 
     Raises:
       TypeError: the arguments do not match the worker's parameters.
@@ -73,7 +76,10 @@ def bind(caller: Declaration, worker: Declaration, count: int, keywords: list[st
 def _bind_positional(
     caller: Declaration, worker: Declaration, index: int
 ) -> tuple[Parameter, Parameter]:
-    """Return the caller's and the worker's parameter for a positional argument."""
+    """Return the parameter of each version that takes the positional argument at ``index``.
+
+    The worker's parameter is found by name if possible, and otherwise by position.
+    """
     source = caller.at_position(index)
     if source is None:
         raise TypeError("too many positional arguments")
@@ -84,7 +90,7 @@ def _bind_positional(
     elif worker.var_positional is not None and worker.var_positional.name == source.name:
         return source, worker.var_positional
 
-    # The parameter may have been renamed. One that the caller knows has a different meaning.
+    # The parameter may have been renamed, unless the caller's version has the new name too.
     target = worker.at_position(index)
     if target is None or _is_known(caller, target):
         raise TypeError(f"no parameter for the argument {shorten(source.name)}")
@@ -92,14 +98,18 @@ def _bind_positional(
 
 
 def _is_known(caller: Declaration, parameter: Parameter) -> bool:
-    """Return whether the caller's version has a worker's parameter too."""
+    """Return whether the caller's version of the function has a parameter of the same name."""
     if parameter.kind is not VAR_POSITIONAL:
         return parameter.name in caller.named
     return caller.var_positional is not None and caller.var_positional.name == parameter.name
 
 
 def fit_test(caller: Declaration, worker: Declaration) -> Callable[[Any], Fit] | None:
-    """Return a function that rates a worker for a `Shape`, or None if it fits all calls."""
+    """Return a function that rates how well the worker's version can run a call of the caller's.
+
+    That function takes a `Shape`: the number of the call's positional arguments, followed by the
+    names of its keyword arguments. Return None if the worker can run every call.
+    """
     if not _needs_binding(caller, worker) and worker.result.may_reach(caller.result):
         return None
 
@@ -125,7 +135,10 @@ def _needs_binding(caller: Declaration, worker: Declaration) -> bool:
 
 
 class Binder:
-    """Rewrites the requests of callers whose declaration differs from the served one."""
+    """Adapts incoming arguments if their caller has a different version of the served function.
+
+    For example, it reorders positional arguments if the order of the parameters has changed.
+    """
 
     def __init__(self, declaration: Declaration) -> None:
         self.declaration = declaration
@@ -149,7 +162,7 @@ class Binder:
         try:
             binding = bind(caller, worker, len(terms), list(keywords))
         except (TypeError, ConversionError) as error:
-            # `Signature.load_request` raises it, so that the call fails like any other.
+            # `Signature.load_request` raises this error, so that the call fails like any other.
             problem = f"{error}; the worker serves {worker}, but the caller has {caller}"
             return {**request, ARGS: type(error)(problem)}
 

@@ -41,13 +41,17 @@ TermKinds: TypeAlias = frozenset[str] | None  # None stands for all kinds.
 
 
 class ValueKinds(NamedTuple):
-    """The outermost kinds of term that an annotation may send, and those that it may accept."""
+    """The kinds of Erlang term (integer, list, map, ...) that match a type annotation.
+
+    ``sent`` has the kinds to which its values can be converted, and ``accepted`` the kinds that can
+    be converted back. Only the outermost term counts, not the items of a container.
+    """
 
     sent: TermKinds
     accepted: TermKinds
 
     def may_reach(self, receiver: ValueKinds) -> bool:
-        """Return False if ``receiver`` certainly refuses every value with this annotation."""
+        """Return whether ``receiver`` accepts any of the kinds that this annotation can send."""
         if not self.sent or receiver.accepted is None:
             return True
         return not self.sent.isdisjoint(receiver.accepted)
@@ -102,7 +106,7 @@ class Declaration:
         return self.positional[index] if index < len(self.positional) else self.var_positional
 
     def for_keyword(self, name: str) -> Parameter | None:
-        """Return the parameter that takes a keyword argument."""
+        """Return the parameter that takes the keyword argument ``name``, if there is one."""
         parameter = self.named.get(name)
         if parameter is not None and parameter.kind is not POSITIONAL_ONLY:
             return parameter
@@ -110,7 +114,7 @@ class Declaration:
 
     @cached_property
     def encoded(self) -> bytes:
-        """The declaration as it travels. Equal declarations have equal bytes."""
+        """The declaration in Erlang's external term format. Equal declarations give equal bytes."""
         parameters = [
             (p.name, p.kind, p.is_required, _dump_kinds(p.values)) for p in self.parameters
         ]
@@ -121,12 +125,12 @@ class Declaration:
 
     @property
     def term(self) -> bytes | None:
-        """`encoded`, or None if the declaration is too large to be sent."""
+        """The bytes to send to peers, or None if they would exceed `MAX_DECLARATION_BYTES`."""
         return self.encoded if len(self.encoded) <= MAX_DECLARATION_BYTES else None
 
 
 def declare(signature: Signature, module: str, style: Style) -> Declaration:
-    """Return the declaration of a local function."""
+    """Build the `Declaration` that describes a local function to other nodes."""
     parameters = tuple(
         Parameter(
             p.name,
@@ -149,7 +153,10 @@ def declare(signature: Signature, module: str, style: Style) -> Declaration:
 
 
 def are_in_conflict(declarations: Iterable[Declaration]) -> bool:
-    """Return whether declarations differ so much that they may be of different functions."""
+    """Return whether the declarations differ in their parameter names or their modules.
+
+    If so, they may belong to unrelated functions that have the same name.
+    """
     distinct = set(declarations)
     names = {declaration.names for declaration in distinct}
     modules = {declaration.module for declaration in distinct} - {"__main__"}
@@ -172,7 +179,7 @@ def _parse(encoded: bytes) -> Declaration:
 
 
 def read_declaration(term: Any) -> Declaration | None:
-    """Return a peer's declaration, or None if it has sent none that this version can read."""
+    """Decode a declaration from a peer. Return None if it is missing, malformed or too large."""
     if type(term) is not bytes or len(term) > MAX_DECLARATION_BYTES:
         return None
     try:

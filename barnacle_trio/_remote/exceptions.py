@@ -32,13 +32,16 @@ _MESSAGE_ATTRIBUTE = "_barnacle_message"
 
 
 class DeclaredExceptions:
-    """The exception classes of one function. Only these are ever created from a peer's data."""
+    """Converts the exceptions that one function lists in ``raises`` to Erlang terms, and back.
+
+    A peer's data is never turned into an exception of any other class.
+    """
 
     def __init__(self, classes: tuple[type[Exception], ...], style: Style) -> None:
         self._style = style
         self._attribute_types = {cls: _attribute_types(cls) for cls in classes}
 
-        # A class is known by its name, unless another has that name too, as `DoesNotExist` may.
+        # A class is sent by its short name, unless two share it, like Django's `DoesNotExist`.
         names = [cls.__name__ for cls in set(classes)]
         self._names = {
             cls: cls.__name__ if names.count(cls.__name__) == 1 else class_path(cls)
@@ -51,7 +54,11 @@ class DeclaredExceptions:
     # -- at the worker ----------------------------------------------------------------------------
 
     def declare(self, error: Exception) -> Exception:
-        """Wrap a listed exception in a `DeclaredError`. Return any other exception as it is."""
+        """Prepare an exception of the function for sending to the caller.
+
+        If its class is listed in ``raises``, return a `DeclaredError` that holds the encoded
+        exception. Otherwise, return ``error`` unchanged.
+        """
         inner = sole_exception(error)
         cls = next((base for base in type(inner).__mro__ if base in self._names), None)
         if cls is None:
@@ -102,7 +109,10 @@ class DeclaredExceptions:
     # -- at the caller ----------------------------------------------------------------------------
 
     def rebuild(self, error: RemoteError) -> Exception:
-        """Return the listed exception for which ``error`` stands, or else ``error`` itself."""
+        """Recreate the exception that the worker raised, if its class is listed in ``raises``.
+
+        If it is not listed, or cannot be recreated, return ``error`` itself.
+        """
         failure = attached_failure(error)
         if failure is None or type(failure.raised) is not dict:
             return error
@@ -158,7 +168,10 @@ class DeclaredExceptions:
 
 
 def class_path(cls: type) -> str:
-    """Return the module and the qualified name of a class, the same in worker processes."""
+    """Return ``module.QualifiedName`` for a class.
+
+    Worker processes import the main module as ``__mp_main__``, which is spelled ``__main__`` here.
+    """
     module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
     return f"{module}.{cls.__qualname__}"
 
@@ -199,9 +212,11 @@ def _load(term: Any, annotation: Any) -> Any:
 def _dump_fields(
     cls: type[Exception], error: BaseException, types: dict[str, Any]
 ) -> dict[Atom, Any]:
-    """Return the terms for built-in fields, and for what a subclass overrides, such as a status.
+    """Convert the attributes of ``error`` that are not in its ``__dict__`` to Erlang terms.
 
-    A value that cannot be sent is left out, because the exception is useful without it.
+    These are the fields of built-in exceptions, such as ``errno``, and the class attributes of
+    ``cls`` that the error's own class overrides, such as an HTTP status. A value that cannot be
+    sent is left out, because the exception is useful without it.
     """
     overridden = [
         name
@@ -235,7 +250,10 @@ def _has_plain_attribute(cls: type, name: str) -> bool:
 
 
 def _dump_leniently(value: Any, annotation: Any) -> Any:
-    """Like `_dump`, but a member of `HTTPStatus` may become its number, and a path a string."""
+    """Convert a value to an Erlang term. If that fails, try it as a plain `int` or `str`.
+
+    That lets a member of `HTTPStatus` travel as its number, and a path as a string.
+    """
     try:
         return _dump(value, annotation, "")
     except ValueError:
@@ -248,8 +266,11 @@ def _dump_leniently(value: Any, annotation: Any) -> Any:
 
 
 def _message_of_subclass(cls: type[Exception], error: BaseException) -> bytes | None:
-    """Return the message of an exception, if the listed class would format it differently."""
-    if type(error).__str__ in (cls.__str__, KeyError.__str__):  # The latter only adds quotes.
+    """Return ``str(error)``, encoded, if the error's class overrides the ``__str__`` of ``cls``.
+
+    The caller rebuilds the error as a ``cls``, so it could not produce that message itself.
+    """
+    if type(error).__str__ in (cls.__str__, KeyError.__str__):  # KeyError only adds quotes.
         return None
     try:
         return str(error)[:MAX_SUBCLASS_MESSAGE_CHARS].encode(errors="replace")
@@ -258,7 +279,11 @@ def _message_of_subclass(cls: type[Exception], error: BaseException) -> bytes | 
 
 
 def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exception:
-    """Return an exception, or a copy of it, that shows ``message``: by `str`, or else in a note."""
+    """Make a rebuilt exception show ``message``, as the original did. Return it, or a copy.
+
+    If possible, `str` then returns the message. Otherwise, the message is added as a note.
+    ``values`` has the attributes that a copy needs.
+    """
     if str(error) == message:
         return error
     if _needs_exact_class(type(error)):
@@ -276,7 +301,11 @@ def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exc
 
 
 def _needs_exact_class(cls: type) -> bool:
-    """Return whether a subclass could compare unequal, or replace the class in a registry."""
+    """Return whether it is unsafe to substitute a generated subclass for ``cls``.
+
+    With a custom ``__eq__``, the subclass's instances could compare unequal. With
+    ``__init_subclass__``, the subclass could replace ``cls`` in a registry.
+    """
     bases = set(cls.__mro__) - {object, typing.Generic}
     return any(vars(base).keys() & {"__eq__", "__init_subclass__"} for base in bases)
 

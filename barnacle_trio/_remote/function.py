@@ -48,7 +48,7 @@ class Definition:
 
     @cached_property
     def wire_name(self) -> str:
-        """The name of the function's jobs or streams."""
+        """The name under which workers serve the function: its own name, with a prefix."""
         return NAME_PREFIX + self.name
 
     @cached_property
@@ -58,7 +58,11 @@ class Definition:
 
     @cached_property
     def signature(self) -> Signature:
-        """Created at the first use, because annotations may name classes that are defined later."""
+        """The converters for the function's arguments and result.
+
+        They are created at the first use, because annotations may name classes that are defined
+        after the function.
+        """
         return Signature(self.function, self.label, self.style)
 
     @cached_property
@@ -72,7 +76,11 @@ class Definition:
         return DeclaredExceptions(self.raises, self.style)
 
     def find_in_module(self) -> Any:
-        """Return the result of all decorators of the function, or None if no module has it."""
+        """Return the object that the function's module has under the function's name.
+
+        That includes the effect of any decorators above ``@remote``. Return None if the name is
+        missing, or refers to something else.
+        """
         try:
             found = attrgetter(self.function.__qualname__)(sys.modules[self.function.__module__])
             return found if found._definition is self else None
@@ -103,7 +111,7 @@ class CallOptions:
 
     @cached_property
     def policy(self) -> RetryPolicy:
-        """The policy for the call's job. Only the loss of a worker repeats it."""
+        """The `RetryPolicy` for a call, which is retried only if its worker is lost."""
         return RetryPolicy(retries_after_loss=self.retries)
 
 
@@ -273,7 +281,10 @@ class RemoteFunction(Generic[P, Result_co]):
 def _check_implementation(
     definition: Definition, implementation: Callable[..., Any]
 ) -> list[inspect.Parameter]:
-    """Return the parameters of an implementation that get the declared arguments, or raise."""
+    """Raise `ConfigurationError` unless ``implementation`` accepts the declared parameters.
+
+    Return the implementation's own parameters that receive those arguments.
+    """
     if not callable(implementation):
         raise ConfigurationError(
             f"{definition.label}.implement() expects a function, got {safe_repr(implementation)}"
@@ -295,7 +306,10 @@ def _check_implementation(
 
 
 def definition_of(function: object, method: str) -> Definition:
-    """Return the definition of a remote function that was passed to ``method``, or raise."""
+    """Return the `Definition` of a ``@remote`` function, or raise `ConfigurationError`.
+
+    ``method`` is the name of the method that the user called, for the error message.
+    """
     if not isinstance(function, RemoteFunction):
         raise ConfigurationError(
             f"{method}() expects a function that is decorated with @remote, "
@@ -305,17 +319,20 @@ def definition_of(function: object, method: str) -> Definition:
 
 
 def options_of(function: RemoteFunction[..., Any]) -> CallOptions:
-    """Return the call options of a function, for other modules of this package."""
+    """Return the options that were set with `RemoteFunction.options`."""
     return function._options
 
 
 def is_wrapper(function: object) -> bool:
-    """Return whether an object is a proxy for a remote function, as `wrapt` decorators return."""
+    """Return whether an object is a proxy around a `RemoteFunction`, and not a real instance.
+
+    Decorators that are built with `wrapt` return such proxies.
+    """
     return isinstance(function, RemoteFunction) and not issubclass(type(function), RemoteFunction)
 
 
 def serve_options_of(function: RemoteFunction[..., Any]) -> ServeOptions:
-    """Return how a worker runs a function, for other modules of this package."""
+    """Return the options with which a worker runs ``function``, such as its batch size."""
     options = function._serve_options
     if options.in_process is None:
         options = replace(options, in_process=function._definition.in_process)
@@ -325,7 +342,10 @@ def serve_options_of(function: RemoteFunction[..., Any]) -> ServeOptions:
 def with_max_concurrent(
     function: RemoteFunction[P, Result], limit: int
 ) -> RemoteFunction[P, Result]:
-    """Return a copy for `Node.serve`. Unlike `implement`, this keeps a wrapper of the function."""
+    """Return a copy of ``function`` whose ``max_concurrent`` is ``limit``.
+
+    Unlike a copy from `implement`, it is still served through any decorator above ``@remote``.
+    """
     check_count("max_concurrent", limit)
     serving = replace(serve_options_of(function), max_concurrent=limit)
     return RemoteFunction(

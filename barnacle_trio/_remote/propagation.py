@@ -15,10 +15,10 @@ MAX_VALUE_BYTES = 4096
 
 
 def add_context(request: dict[Atom, Any]) -> None:
-    """Add the current values of the registered variables to a request.
+    """Copy the values of the variables registered with `propagate_context` into a request.
 
     Raises:
-      ConversionError: a value cannot travel.
+      ConversionError: a value is not a valid string, or is too long.
     """
     for variable in variables:
         value = variable.get(None)
@@ -27,7 +27,10 @@ def add_context(request: dict[Atom, Any]) -> None:
 
 
 def apply_context(requests: Sequence[Any]) -> None:
-    """Set each registered variable for which all the requests have the same valid value."""
+    """Set the variables registered with `propagate_context` to the values in the requests.
+
+    A batch has several requests. A variable is only set if they all have the same valid value.
+    """
     for variable in variables:
         key = variable.name.encode()
         values = {_read_value(request, key) for request in requests}

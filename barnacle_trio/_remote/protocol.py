@@ -29,9 +29,10 @@ RECORD = Atom("record")
 
 
 def named_items(term: Any) -> dict[str, Any] | None:
-    """Read a map or a list of pairs whose keys are atoms or binaries. Return None for other terms.
+    """Convert an Erlang map or keyword list to a dict with string keys.
 
-    If a key is repeated, the first value counts, as in Elixir's keyword lists.
+    Return None if ``term`` is neither, or if a key is not an atom or a binary. If a key is
+    repeated, the first value counts, as in Elixir's keyword lists.
     """
     if type(term) not in (dict, list):
         return None

@@ -34,7 +34,7 @@ _CALL_OPTIONS = ("node", "timeout", "retries")
 
 
 class _Slot(NamedTuple):
-    """A parameter or the result, with its position for error messages."""
+    """The converters for one parameter, or for the result. ``position`` names it in errors."""
 
     position: str
     annotation: Any
@@ -42,7 +42,10 @@ class _Slot(NamedTuple):
     load: Callable[[Any], Any]
 
     def load_typed(self, term: Any, text: bytes | None) -> Any:
-        """Load an argument of ``barnacle call``: from its term if possible, or else its text."""
+        """Convert an argument that the user typed for the command ``barnacle call``.
+
+        If ``term`` does not fit the annotation, parse ``text``, the argument as it was typed.
+        """
         try:
             return self.load(term)
         except ConversionError:
@@ -53,7 +56,7 @@ class _Slot(NamedTuple):
 
 
 class Signature:
-    """The converters for one function.
+    """Converts one function's arguments and results to and from Erlang terms, by annotation.
 
     Raises:
       ConfigurationError: an annotation is not supported.
@@ -65,7 +68,7 @@ class Signature:
         self._signature = signature_of(function)
         hints = self._resolve_annotations(function)
         self.text = name + _format_signature(self._signature, hints)
-        # With the annotations by which the values are converted.
+        # The parameters, with the resolved annotations by which their values are converted.
         self.parameters: list[Parameter] = []
 
         self._positional: list[_Slot] = []
@@ -73,8 +76,8 @@ class Signature:
         self._extra_positional: _Slot | None = None  # ``*args``
         self._extra_keywords: _Slot | None = None  # ``**kwargs``
         self._keys: dict[str, Atom] = {}
-        self._indexes: dict[str, int] = {}  # Of the parameters that can be passed in both ways.
-        self._fields: dict[str, Any] = {}  # Of the parameters whose default is in a `Field()`.
+        self._indexes: dict[str, int] = {}  # The index of each positional-or-keyword parameter.
+        self._fields: dict[str, Any] = {}  # Each pydantic `Field()` that holds a default.
         self._required: list[tuple[int | None, str | None]] = []  # Index and keyword.
         for parameter in self._signature.parameters.values():
             self._add_parameter(parameter, hints.get(parameter.name, Any))
@@ -179,7 +182,11 @@ class Signature:
     # -- arguments --------------------------------------------------------------------------------
 
     def dump_request(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[Atom, Any]:
-        """Return the term for a call. Raises `TypeError` or `ConversionError`."""
+        """Convert a call's arguments to the request that is sent to a worker.
+
+        Raises `TypeError` if they do not match the parameters, and `ConversionError` for a bad
+        value.
+        """
         if kwargs or len(args) not in self._plain_counts:
             self.check_binding(args, kwargs)
 
@@ -201,7 +208,11 @@ class Signature:
         return request
 
     def load_request(self, request: Any) -> tuple[list[Any], dict[str, Any]]:
-        """Return the arguments in the term for a call. Raises `TypeError` or `ConversionError`."""
+        """Convert a request from a caller to positional and keyword arguments.
+
+        Raises `TypeError` if they do not match the parameters, and `ConversionError` for a bad
+        value.
+        """
         terms = keywords = None
         if type(request) is dict:
             terms = request.get(ARGS, [])
@@ -236,7 +247,11 @@ class Signature:
         return self.with_defaults(args, keywords) if self._fields else (args, keywords)
 
     def erpc_request(self, terms: Sequence[Any]) -> dict[Atom, Any]:
-        """Return the term for a call through ``erpc``, whose last argument may hold keywords."""
+        """Build a request from the arguments of a call through Erlang's ``erpc``.
+
+        ``erpc`` has only positional arguments, so an extra keyword list at the end supplies the
+        keyword arguments.
+        """
         if len(terms) > len(self._positional) and type(terms[-1]) is list:
             if self._extra_positional is None:
                 has_keywords = named_items(terms[-1]) is not None
@@ -250,7 +265,7 @@ class Signature:
     def with_defaults(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:
-        """Add the declared defaults, and pass by position whatever can be passed so."""
+        """Return the arguments with defaults filled in, and as many as possible made positional."""
         bound = self._signature.bind(*args, **kwargs)
         for name, field in self._fields.items():
             if name not in bound.arguments:
@@ -261,7 +276,10 @@ class Signature:
         return list(bound.args), bound.kwargs
 
     def check_binding(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise `TypeError` like `inspect.Signature.bind`, which is too slow for every call."""
+        """Raise `TypeError` if the arguments do not match the parameters.
+
+        `inspect.Signature.bind` does the same, but is too slow to use for every call.
+        """
         count = len(args)
         if count > len(self._positional) and self._extra_positional is None:
             raise self._binding_error(
@@ -287,7 +305,7 @@ class Signature:
         return TypeError(f"{self.name}(): {problem}; the signature is {signature}")
 
     def _slots_for(self, count: int) -> list[_Slot]:
-        """Return the slots for at least ``count`` positional arguments."""
+        """Return the converters for ``count`` positional arguments. The list may be longer."""
         slot = self._extra_positional
         if slot is None:
             return self._positional
@@ -303,14 +321,14 @@ class Signature:
     # -- results ----------------------------------------------------------------------------------
 
     def dump_result(self, value: Any) -> Any:
-        """Return the term for the result of a call, or for an item of a stream."""
+        """Convert a call's result, or a stream's item, to an Erlang term."""
         try:
             return self._result.dump(value)
         except ConversionError as error:
             raise self._locate(error, self._result) from error.__cause__
 
     def load_result(self, term: Any) -> Any:
-        """Return the result of a call, or an item of a stream."""
+        """Convert an Erlang term to a call's result, or to a stream's item."""
         try:
             return self._result.load(term)
         except ConversionError as error:
@@ -321,7 +339,10 @@ class Signature:
 
 
 def _typed_arguments(term: Any) -> dict[Any, bytes] | None:
-    """Return the texts from ``barnacle call``, by position or keyword, unless they are invalid."""
+    """Validate the raw command-line arguments that ``barnacle call`` adds to its request.
+
+    Return them as a dict by position or keyword, or None if they are malformed or too large.
+    """
     if type(term) is not dict or any(type(text) is not bytes for text in term.values()):
         return None
     return term if sum(map(len, term.values())) <= MAX_COMMAND_LINE_BYTES else None
@@ -337,14 +358,17 @@ def _outline(request: Any) -> str:
 
 
 class _Text(str):
-    """Appears in a formatted signature without quotes."""
+    """A string whose `repr` has no quotes, so that `inspect.Signature` prints it as it is."""
 
     def __repr__(self) -> str:
         return str(self)
 
 
 def _format_signature(signature: inspect.Signature, hints: Mapping[str, Any]) -> str:
-    """Format a signature with the annotations in ``hints``. Defaults could be secrets."""
+    """Format a signature with the annotations in ``hints``.
+
+    Default values are shown as ``...``, because they could be secrets.
+    """
 
     def annotation(name: str) -> Any:
         return _Text(name_of(hints[name])) if name in hints else Parameter.empty

@@ -55,7 +55,10 @@ class FunctionStatistics:
 
     @contextmanager
     def serving(self, definition: Definition, slots: int, batch: int) -> Iterator[ServedFunction]:
-        """List a function during the block. Yield the observer for its worker."""
+        """Include a function in this node's reports during the block.
+
+        Yields the observer to which the function's worker must report its jobs.
+        """
         name = definition.name
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
         declared = Declared(name, signature, slots)
@@ -66,21 +69,27 @@ class FunctionStatistics:
             del self.served[name]
 
     def record_outcome(self, definition: Definition, error: BaseException | None = None) -> None:
-        """Count a call or a stream of this node that has ended."""
+        """Count a finished call or stream that this node made, by the kind of its outcome."""
         outcome = "ok" if error is None else _outcome_of(error, definition)
         self.counters[definition.name].outcomes[outcome] += 1
 
     def record_cancellation(self, definition: Definition) -> None:
-        """Count a call or a stream that was unfinished when its block was left."""
+        """Count a call or stream that this node made, and cancelled before it had finished."""
         self.counters[definition.name].outcomes["cancelled"] += 1
 
     def send_last_reports(self) -> None:
-        """Let the workers count the calls that this node has given up just before it closes."""
+        """Send every submitter's final backlog report to its workers, before the node closes.
+
+        Otherwise, the workers' statistics would miss the calls that were given up most recently.
+        """
         for submitter in self.submitters:
             submitter.report_now()
 
     def report(self) -> Report:
-        """Describe this node's functions. Those that are idle have no activity and no queues."""
+        """Return the functions that this node serves, their recent activity, and waiting calls.
+
+        Idle functions are listed, but have no entries for activity or queues.
+        """
         now = trio.current_time()
         stuck_calls = defaultdict(list)
         for call in self._host.executors.running:
@@ -103,7 +112,7 @@ class FunctionStatistics:
         return report._replace(is_draining=self._host.processes.work.drain_started.is_set())
 
     def _own_queues(self, now: float) -> Iterator[Queue]:
-        """Yield one queue for each function, which covers all submitters of this node."""
+        """Yield a `Queue` for each function, with the calls of it that wait on this node."""
         backlogs = defaultdict(list)
         for submitter, name in self.submitters.items():
             if submitter.waiting:
@@ -116,9 +125,10 @@ class FunctionStatistics:
             yield Queue(name, self._host.name, "", length, now - since, abandoned)
 
     def _beam_queues(self, name: str, worker: JobWorker, now: float) -> Iterator[Queue]:
-        """Yield the reservations of Elixir and Gleam processes, which report no backlog.
+        """Yield a `Queue` for each Elixir or Gleam process that has calls waiting for ``worker``.
 
-        Those of older Python nodes are left out, because they stay after their calls have gone.
+        These callers send no backlog reports, so their reservations are counted instead. Older
+        Python nodes are left out, because their reservations remain after the calls have gone.
         """
         for session in worker.sessions:
             if demand := session.reservation.demand:
@@ -150,7 +160,7 @@ class _CallerBacklog:
 
 
 class ServedFunction:
-    """The `WorkerObserver` of one function."""
+    """Collects the statistics of one served function, as the `WorkerObserver` of its worker."""
 
     def __init__(self, declared: Declared, batch: int, counters: FunctionCounters) -> None:
         self.declared = declared
@@ -178,7 +188,10 @@ class ServedFunction:
                 logger.warning("[%s] %s", printable(self.declared.name), problem)
 
     def _batch_problem(self, now: float) -> str | None:
-        """Describe batches that take longer than their callers wait. More workers do not help."""
+        """Return a warning if most recent calls were cancelled while their batch was running.
+
+        The batches then take longer than the callers wait, which more workers would not fix.
+        """
         if self._batch == 1:
             return None
         runs = self._counters.recent_runs(now)
@@ -228,7 +241,7 @@ class ServedFunction:
         )
 
     def queues(self, now: float) -> Iterator[Queue]:
-        """Yield the queues that Python callers have reported."""
+        """Yield a `Queue` for each Python submitter that has sent this worker a backlog report."""
         for pid, backlog in self._backlogs.items():
             is_current = now < backlog.received_at + BACKLOG_LIFETIME
             length = backlog.report.length if is_current else 0

@@ -24,14 +24,17 @@ MAX_HEADER_BYTES = 8192
 
 
 class CallSpan(NamedTuple):
-    """A span, and the context in which it is current. That context also holds the baggage."""
+    """An OpenTelemetry span, and the OpenTelemetry context that has it as its current span."""
 
     span: Span
     context: Context
 
 
 def start_client_span(name: str, request: dict[Atom, Any]) -> CallSpan | None:
-    """Start the caller's span, and add its context to the request. `end_span` must follow."""
+    """Start the caller's span, and add its trace headers to ``request``.
+
+    Return None if tracing is not set up. The result must be passed to `end_span` later.
+    """
     tracer = _find_tracer()
     if tracer is None:
         return None
@@ -47,7 +50,10 @@ def start_client_span(name: str, request: dict[Atom, Any]) -> CallSpan | None:
 
 
 def start_server_span(name: str, node: str, request: Any) -> CallSpan | None:
-    """Start the worker's span, as a child of the caller's span. `end_span` must follow."""
+    """Start the worker's span, as a child of the caller's span that ``request`` names.
+
+    Return None if tracing is not set up. The result must be passed to `end_span` later.
+    """
     tracer = _find_tracer()
     if tracer is None:
         return None
@@ -80,7 +86,7 @@ def deactivate_span(token: Any) -> None:
 
 
 def record_worker(call: CallSpan | None, node: str | None) -> None:
-    """Add the node that got a call to the caller's span."""
+    """Record in the caller's span which node the call was sent to."""
     if call is not None and node is not None:
         call.span.set_attributes(_worker_attributes(node))
 
@@ -107,7 +113,10 @@ def end_span(
 
 
 def _qualified_name(cls: type) -> str:
-    """Spell a class as `RemoteError.type_name` does, so that both spans of a call agree."""
+    """Return a class's name with its module, or without it for a builtin.
+
+    `RemoteError.type_name` has the same form, so the caller's and the worker's spans agree.
+    """
     return f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
 
 

@@ -15,17 +15,20 @@ from barnacle_trio._conversion.api import ConversionError, converter_for
 
 
 class ValidationFormat(NamedTuple):
-    """The functions that convert a library's `ValidationError` to plain data, and rebuild it."""
+    """How to send the `ValidationError` of one library, such as Django, to a caller.
+
+    ``dump`` converts an error to plain data. ``load`` takes the exception class and that data, and
+    recreates the error.
+    """
 
     dump: Callable[[Any], Any]
-    load: Callable[[Any, Any], Exception]  # Takes the listed class and the data.
-    attributes: tuple[
-        str, ...
-    ] = ()  # Attributes that are not sent, because the data includes them.
+    load: Callable[[Any, Any], Exception]
+    # The attributes that are not sent separately, because the data includes them.
+    attributes: tuple[str, ...] = ()
 
 
 def find_format(cls: type[Exception]) -> ValidationFormat | None:
-    """Return the format for a listed class, or None if it is an ordinary exception."""
+    """Return how to send ``cls`` if it is a Django or pydantic `ValidationError`, or else None."""
     if issubclass(cls, _validation_error_of("django.core.exceptions")):
         replaced = ("message", "code", "params", "error_list", "error_dict")
         return ValidationFormat(_dump_django, _load_django, replaced)
@@ -35,7 +38,10 @@ def find_format(cls: type[Exception]) -> ValidationFormat | None:
 
 
 def _validation_error_of(module: str) -> Any:
-    """Return a module's class, or the empty tuple of classes if the module is not imported."""
+    """Return the class `ValidationError` of a module, without importing the module.
+
+    If it is not imported, return ``()``, for which `issubclass` is always false.
+    """
     return getattr(sys.modules.get(module), "ValidationError", ())
 
 
@@ -43,7 +49,11 @@ def _validation_error_of(module: str) -> Any:
 
 
 def _dump_django(error: Any) -> Any:
-    """Return a tuple for a single error, a list of those, or a dict of lists by field."""
+    """Convert a Django `ValidationError` to plain data.
+
+    A single error becomes ``(message, code, params)``. Several errors become a list of such tuples,
+    or a dict that maps field names to such lists.
+    """
     if hasattr(error, "error_dict"):
         return {
             field: [_dump_django(inner) for inner in errors]
