@@ -1,7 +1,7 @@
-"""Turns a remote function into the function of one term that a job worker or stream server runs.
+"""Turns a remote function into a handler, which a job worker or a stream server calls.
 
-This module decides where the function runs: in a thread, a task or a worker process. The steps of
-each call are in `invocation`.
+A handler takes a request, and returns or yields Erlang terms. This module decides where it runs: in
+a thread, a task or a worker process. The steps of each call are in `invocation`.
 """
 
 from __future__ import annotations
@@ -46,11 +46,14 @@ logger = logging.getLogger("barnacle_trio.node")
 DEFAULT_ASYNC_CONCURRENCY = 100
 
 _ASYNC_LIBRARIES = frozenset({"asyncio", "trio", "anyio", "uvloop"})
-_LOOP_STARTERS = ("run", "Runner", "from_thread")  # What these libraries call them.
+_LOOP_STARTERS = ("run", "Runner", "from_thread")  # Their names for starting a loop.
 
 
 class Served(NamedTuple):
-    """A function that is ready to be served. If ``batch`` is over 1, ``handler`` takes lists."""
+    """A remote function that is ready to be served, with its handler and its limits.
+
+    The handler takes one request, or a list of requests if ``batch`` is greater than 1.
+    """
 
     definition: Definition
     handler: Handler  # An `InProcess` if it runs in worker processes.
@@ -66,7 +69,9 @@ def prepare(
     loop: asyncio.AbstractEventLoop | None,
     around: Around | None,
 ) -> Served:
-    """Create the handler with which ``node`` serves a function; see `FunctionServer.serve`.
+    """Check a remote function, and create the handler that runs its calls on ``node``.
+
+    `FunctionServer.serve` describes ``loop`` and ``around``.
 
     Raises:
       ConfigurationError: the implementation does not fit the definition.
@@ -115,7 +120,10 @@ def prepare(
 def _check_wrapper(
     definition: Definition, options: ServeOptions, needs_process: bool
 ) -> ServeOptions:
-    """Return the options that can be used with a decorator above ``@remote``. Log what cannot."""
+    """Return ``options``, adjusted for a decorator that was applied on top of ``@remote``.
+
+    Log a warning if the worker has to skip that decorator, or to turn off batching because of it.
+    """
     decorated = definition.find_in_module()
     if options.wrapper is None:
         is_skipped = is_wrapper(decorated)  # `implement` and `options` return copies without it.
@@ -141,7 +149,7 @@ def _check_wrapper(
 
 
 def _is_async(definition: Definition, function: Callable[..., Any]) -> bool:
-    """Return whether a function is async, even behind a decorator whose wrapper is not."""
+    """Return whether a function is async, looking through the sync wrappers of decorators."""
     wrapped = inspect.unwrap(function, stop=_starts_event_loop)
     candidates = (function, wrapped, type(function).__call__)
     if any(is_async(each) or inspect.isasyncgenfunction(each) for each in candidates):
@@ -154,10 +162,11 @@ def _is_async(definition: Definition, function: Callable[..., Any]) -> bool:
 
 
 def _starts_event_loop(wrapper: Callable[..., Any]) -> bool:
-    """Return whether a wrapper runs its async function to the end, as with `asyncio.run`.
+    """Guess whether a sync wrapper runs an event loop of its own, as with `asyncio.run`.
 
-    Such a wrapper needs a thread, while one that returns the coroutine may need the node's loop.
-    Trying either would repeat side effects, so the names that the wrapper uses decide.
+    Such a wrapper must run in a thread, whereas one that just returns the coroutine may need the
+    node's loop. Calling it to find out could repeat side effects, so this inspects the names in its
+    bytecode.
     """
     code = getattr(wrapper, "__code__", None)
     names = set() if code is None else {*code.co_names, *code.co_freevars}
@@ -189,10 +198,10 @@ def _library(value: object, default: str) -> str:
 
 
 class _ProcessHandler:
-    """Unpickles, in a worker process, as the handler of a function.
+    """Carries a remote function to a worker process, where unpickling it creates the handler.
 
-    It uses the standard `pickle`, which refers to classes by name. A copy of a class from
-    ``__main__``, as cloudpickle makes it, would differ from the class in the annotations.
+    It uses the standard `pickle`, which refers to classes by name. cloudpickle would copy a class
+    from ``__main__``, and the copy would differ from the class in the annotations.
     """
 
     def __init__(
@@ -229,7 +238,7 @@ class _ProcessHandler:
 
 @lru_cache
 def _load_handler(pickled: bytes) -> Handler:
-    """Create a handler in a worker process, once for all its calls."""
+    """Create the handler for a pickled function. Each worker process does this only once."""
     parts, registrations = pickle.loads(pickled)  # noqa: S301 - from the parent
     registrations.repeat()
     definition, implementation, batch, has_wrapper, node, limits, around = parts
@@ -258,7 +267,7 @@ def _encode_outcomes(outcomes: list[Any], limits: Limits) -> list[Encoded | Pick
 
 
 def _encode_outcome(outcome: Any, limits: Limits) -> Encoded | PickledFailure:
-    """Prepare the term or the exception of one call of a batch for the parent process."""
+    """Encode one result of a batch, or pickle its exception, to send it to the parent process."""
     if isinstance(outcome, BaseException):
         return PickledFailure.capture(outcome)
     try:

@@ -29,7 +29,7 @@ Around = Callable[[], AbstractContextManager[object]]
 
 
 class Invoker:
-    """What all calls of one served function share."""
+    """Holds a served function, and converts the arguments, results and errors of its calls."""
 
     def __init__(
         self,
@@ -46,10 +46,14 @@ class Invoker:
         self._limits = limits
         self._is_declaration = function is definition.function and options.batch is None
         self.function = function if options.wrapper is None else options.wrapper
-        self.batch = options.batch if options.wrapper is None else None  # It takes single calls.
+        self.batch = options.batch if options.wrapper is None else None  # Wrappers take no lists.
 
     def create_handler(self, *, is_async: bool, around: Around | None) -> Handler:
-        """Return a handler of the same kind as the function, so that it gets the right executor."""
+        """Return a handler, which takes a request, calls the function and converts the result.
+
+        The handler is async, or a generator, if the served function is. That decides which executor
+        runs it. ``around`` returns a context manager that encloses each call of a sync handler.
+        """
         if self.signature.is_stream:
             create = _async_stream_handler if is_async else _stream_handler
         elif self.batch is not None:
@@ -64,7 +68,7 @@ class Invoker:
         return handler
 
     def load(self, request: Any) -> Arguments:
-        """Return the arguments in a request."""
+        """Convert a caller's request to the positional and keyword arguments of the function."""
         try:
             args, kwargs = self.signature.load_request(request)
         except ConversionError as error:
@@ -75,14 +79,18 @@ class Invoker:
         return self.signature.with_defaults(args, kwargs)
 
     def dump(self, value: Any) -> Any:
-        """Return the term for a result, or for an item of a stream."""
+        """Convert a result or a stream item to the Erlang term that is sent to the caller."""
         try:
             return within_limits(self._limits, self.signature.dump_result, value)
         except ConversionError as error:
             raise error from None
 
     def translate(self, error: BaseException) -> BaseException:
-        """Return the exception with which a call fails if its function has raised ``error``."""
+        """Return the exception to report to the caller when the function has raised ``error``.
+
+        An exception that is listed in ``raises`` is wrapped for sending. The `NotImplementedError`
+        of a function that is only declared gets an explanation.
+        """
         if not isinstance(error, Exception):
             return error
 
@@ -124,7 +132,11 @@ def _is_placeholder(error: Exception, function: Callable[..., Any]) -> bool:
 
 
 class _Call:
-    """One call or stream. In a ``with`` block, its span is current, and an exception ends it."""
+    """The worker's state for one call or stream.
+
+    Inside a ``with`` block, the call's tracing span and propagated context variables are current.
+    An exception that leaves the block ends the span, and goes through `Invoker.translate`.
+    """
 
     __slots__ = ("_conversion_failed", "_invoker", "_request", "_token", "span")
 
@@ -135,7 +147,7 @@ class _Call:
         self.span = start_server_span(invoker.definition.name, invoker.node, request)
 
     def start(self) -> Any:
-        """Call the function, and return what it returns."""
+        """Convert the arguments, call the function, and return its result without awaiting it."""
         try:
             args, kwargs = self._invoker.load(self._request)
         except Exception:
@@ -144,7 +156,7 @@ class _Call:
         return self._invoker.function(*args, **kwargs)
 
     def dump(self, value: Any) -> Any:
-        """Return the term for the result, or for an item of a stream."""
+        """Convert a result or a stream item to an Erlang term. Remember if the conversion fails."""
         try:
             return self._invoker.dump(value)
         except Exception:
@@ -152,7 +164,7 @@ class _Call:
             raise
 
     def complete(self, result: Any) -> Any:
-        """End a successful call, and return the term for its result."""
+        """Convert the function's result to an Erlang term, end the span, and return the term."""
         term = self.dump(result)
         end_span(self.span)
         return term
@@ -210,14 +222,15 @@ def _async_call_handler(invoker: Invoker) -> Handler:
 
 
 class _Batch:
-    """Calls that run together. The outcome of each is a term or an exception.
+    """The worker's state for several calls that the function handles in one invocation.
 
-    In a ``with`` block, the span of the first call is current, and an `Exception` becomes the
-    outcome of all unfinished calls.
+    Each call gets its own outcome: a converted result, or an exception. Inside a ``with`` block,
+    the tracing span of the first call is current. An `Exception` in the block is caught, and
+    becomes the outcome of every unfinished call.
     """
 
     def __init__(self, invoker: Invoker, requests: Any) -> None:
-        if invoker.batch == 1:  # The worker then passes a request by itself.
+        if invoker.batch == 1:  # The worker then passes one request, not a list.
             requests = [requests]
 
         self._invoker = invoker
@@ -229,7 +242,7 @@ class _Batch:
             for index, request in enumerate(requests)
         }
 
-        apply_context(requests)  # Validators may read it.
+        apply_context(requests)  # Validators may read the context variables.
         for index, request in enumerate(requests):
             try:
                 self._arguments.append(invoker.load(request))
@@ -237,11 +250,11 @@ class _Batch:
                 self._end(index, error, error)
 
     def start(self) -> Any:
-        """Call the function with the calls whose arguments are valid, if there are any."""
+        """Call the function with lists of arguments, omitting calls whose conversion failed."""
         return call_with_lists(self._invoker.function, self._arguments) if self._arguments else []
 
     def complete(self, results: Any) -> None:
-        """Give each call its part of what the function has returned."""
+        """Split the function's return value into one outcome for each unfinished call."""
         indexes = list(self._unfinished)
         try:
             values = split_results(self._invoker.name, results, len(indexes))
@@ -259,7 +272,7 @@ class _Batch:
                 self._end(index, error, error)
 
     def reply(self) -> Any:
-        """Return the outcomes, or with ``batch=1``, return or raise the only one."""
+        """Return the list of outcomes. With ``batch=1``, return or raise the single outcome."""
         if self._invoker.batch != 1:
             return self._outcomes
         if isinstance(self._outcomes[0], BaseException):
@@ -269,7 +282,7 @@ class _Batch:
     def _end(self, index: int, outcome: Any, error: BaseException | None = None) -> None:
         self._outcomes[index] = outcome
         span = self._unfinished.pop(index)
-        if error is not None:  # It is logged with the variables and the span of its own call.
+        if error is not None:  # Log the error with the variables and the span of its own call.
             context = copy_context()
             context.run(apply_context, [self._requests[index]])
             context.run(activate_span, span)

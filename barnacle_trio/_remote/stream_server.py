@@ -32,10 +32,11 @@ from .protocol import READER
 
 
 class QueuedStreamServer(StreamServer):
-    """A stream server whose generators start only in `run_job`, the function of a job worker.
+    """A stream server that runs each generator as a job, so that streams wait for a slot.
 
-    Legacy readers call ``open`` instead of submitting a job. For each of them, the server passes a
-    request to ``submit``, which must run it as a job on this node.
+    `run_job` is the function of the job worker. Readers of older releases send ``open`` instead of
+    submitting a job. The server then calls ``submit``, which must submit a job on this node for
+    them.
     """
 
     def __init__(
@@ -58,13 +59,20 @@ class QueuedStreamServer(StreamServer):
         self._calls: dict[Reference, RunningCall | None] = {}  # The jobs of running generators.
 
     def count_idle_streams(self) -> int:
-        """Like the overridden method, minus the streams that the worker counts as running jobs."""
+        """Count the streams that a drain waits for, except those whose generator is running.
+
+        The job worker already counts each running generator as a job.
+        """
         streams = self._streams.values()
         running = sum(stream.has_started and not stream.ended.is_set() for stream in streams)
         return super().count_idle_streams() - running
 
     async def run_job(self, request: Any) -> Any:
-        """Run a generator to its end. Return ``done``, its `Failure`, or ``{error, Refusal}``."""
+        """Run the generator for one stream to its end.
+
+        Return ``done``, the `Failure` if the generator raised, or ``{error, Reason}`` if the stream
+        was refused.
+        """
         match request.get(READER) if type(request) is dict else None:
             case (Pid() as reader, Reference() as ref, *options) if ref not in self._streams:
                 refusal = self._check_job(reader)
@@ -97,10 +105,10 @@ class QueuedStreamServer(StreamServer):
         return stream.failure or DONE
 
     def _log_failure(self, failure: Failure) -> None:
-        self._failures.report(failure)  # Only what is listed in ``raises`` is deliberate here.
+        self._failures.report(failure)  # Only exceptions listed in ``raises`` are expected.
 
     def _check_job(self, reader: Pid) -> Any:
-        """Return the reason to refuse a job, if there is one."""
+        """Return the reason why a stream for ``reader`` must be refused, or None to accept it."""
         if self._process.ended:  # It is between two restarts.
             return NOPROC
         # Without this check, a peer could make this node dial any node by naming a pid there.
@@ -109,7 +117,7 @@ class QueuedStreamServer(StreamServer):
         return SYSTEM_LIMIT if self._is_full() else None
 
     async def _announce(self, stream: Stream) -> None:
-        """Tell the reader where its stream is, and request the first items on its behalf."""
+        """Send this server's pid to the reader, and request the first items on its behalf."""
         pid = self._process.pid
         try:
             await self._messaging.reply(pid, stream.reader, stream.ref, (STARTED, pid))
@@ -135,7 +143,7 @@ class QueuedStreamServer(StreamServer):
             self._withdraw(stream.ref)  # In case the job has failed without running.
 
     def _on_drain(self) -> None:
-        """Refuse the streams that get no slot now, so that their readers turn to another node."""
+        """Refuse waiting streams from other nodes that get no free slot, so they go elsewhere."""
         for ref in list(self._waiting)[self._free_slots :]:
             stream = self._streams[ref]
             if stream.reader.node.name != self._host.name:
