@@ -72,7 +72,7 @@ class AsyncioExecutor(Executor):
 
 
 async def _wait_for_space(buffer: ItemBuffer) -> None:
-    """Do what `ItemBuffer.wait_for_space` does, in an asyncio task."""
+    """Let other asyncio tasks run, and wait until the buffer has space or is closed."""
     await asyncio.sleep(0)
     while buffer.is_full and not buffer.is_closed:
         has_changed = asyncio.Event()
@@ -85,16 +85,17 @@ async def _wait_for_space(buffer: ItemBuffer) -> None:
 
 
 class Task(asyncio.Task[T]):
-    """The task of a user function. It bypasses the loop's task factory, which may be eager.
+    """The asyncio task in which a user function runs.
 
-    An eager task would start inside the Trio task that creates it. The class keeps asyncio's name,
-    which appears in logs.
+    It is instantiated directly, because the loop's task factory may be eager, and an eager task
+    would start inside the Trio task that creates it. The class is named like asyncio's because the
+    name appears in logs.
     """
 
     is_stopping = False
 
     def stop(self, message: str) -> None:
-        """Cancel the task for good. A second cancellation would interrupt its cleanup."""
+        """Cancel the task, unless it is already stopping: that would interrupt its cleanup."""
         if not self.is_stopping:
             self.is_stopping = True
             self.cancel(message)
@@ -108,10 +109,13 @@ class Task(asyncio.Task[T]):
 
 
 class _AsyncioSubmission(Submission):
-    """Submitted calls that run in asyncio tasks. No Trio task waits for them."""
+    """Runs submitted calls one after the other, each in a new asyncio task.
+
+    Each task delivers its own result, so no Trio task has to wait for it.
+    """
 
     _executor: AsyncioExecutor
-    _task: Task[None] | None = None  # Of the current call.
+    _task: Task[None] | None = None  # The task of the current call.
 
     def schedule_next(self) -> None:
         if self._index == len(self._calls):
@@ -151,7 +155,11 @@ class _AsyncioSubmission(Submission):
         self._finish(result)
 
     def _cancellation_result(self) -> Any:
-        """Return `CANCELLED`, or a `Failure` if user code has cancelled the task."""
+        """Return the result to deliver for a call whose asyncio task was cancelled.
+
+        This is `CANCELLED` if the library or the loop's shutdown cancelled the task, and a
+        `Failure` if user code did.
+        """
         if self._task is not None and self._task.is_stopping:
             return CANCELLED
         return Failure.capture(_cancelled_error(self._executor.name))
@@ -165,7 +173,10 @@ class _AsyncioSubmission(Submission):
 def awaited_in_asyncio(
     loop: asyncio.AbstractEventLoop, name: str, function: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Wrap a plain function, so that a coroutine that it returns, as a lambda can, gets a task."""
+    """Wrap a sync function so that, if it returns a coroutine, that runs in an asyncio task.
+
+    An example of such a function is ``lambda: fetch(url)``.
+    """
 
     @wraps(function)
     def call(*args: Any) -> Any:
@@ -228,7 +239,10 @@ async def open_asyncio_task(
 
 
 def get_result(task: asyncio.Task[T], name: str) -> T:
-    """Return a finished task's result or raise its error; `RuntimeError` if it was cancelled."""
+    """Return a finished task's result, or raise its exception.
+
+    If the task was cancelled, raise `RuntimeError` instead of `asyncio.CancelledError`.
+    """
     try:
         if task.cancelled():
             raise _cancelled_error(name)
@@ -242,7 +256,10 @@ def _cancelled_error(name: str) -> RuntimeError:
 
 
 async def _keep_loop_running(function: Callable[..., Coroutine[Any, Any, T]], args: Any) -> T:
-    """Call a function, and wrap exceptions such as `SystemExit` that would stop the loop."""
+    """Await ``function(*args)``, wrapping exceptions that would stop asyncio in `Contained`.
+
+    Examples are `SystemExit` and `KeyboardInterrupt`.
+    """
     try:
         return await function(*args)
     except (Exception, asyncio.CancelledError):

@@ -21,11 +21,13 @@ from .failure_log import report_cleanup_failure
 async def call_contained(
     name: str, function: Callable[..., Awaitable[Any]], args: Sequence[Any] = ()
 ) -> Any:
-    """Call an async function in this task, and return its result or a `Failure`.
+    """Await a user's async function in this task, and return its result or a `Failure`.
 
-    Only a cancellation of the caller and Ctrl-C are raised. Cancel scopes that the function left
-    open are closed. Nurseries that it left open are cancelled, but only the end of the task closes
-    them, so the task must come from `run_in_disposable_task`.
+    Only Ctrl-C and the caller's own cancellation propagate as exceptions.
+
+    If the function leaves cancel scopes open, they are closed. If it leaves nurseries open, they
+    are cancelled, but they only close when the task exits. So call this only in a task that was
+    started by `run_in_disposable_task`.
     """
     if not trio_internals.CAN_INSPECT_SCOPES:
         return await _call_in_own_scope(name, function, args)
@@ -58,9 +60,10 @@ async def _call_in_own_scope(
 
 
 def _close_leaked_scopes(task: trio.lowlevel.Task, marker: object) -> BaseException | None:
-    """Exit the cancel scopes that a function left open, and cancel its leaked nurseries.
+    """Exit the cancel scopes that a user function left open, and cancel its open nurseries.
 
-    Return the first error, other than a cancellation, of a task in those nurseries, or None.
+    ``marker`` is the result of `scope_marker` from before the call. Return the first exception,
+    other than `trio.Cancelled`, that a task in one of the nurseries has raised, or None.
     """
     leaked_scopes = scopes_entered_since(task, marker)
     errors: list[BaseException] = []
@@ -76,9 +79,11 @@ def _close_leaked_scopes(task: trio.lowlevel.Task, marker: object) -> BaseExcept
 
 
 def _to_failure(name: str, error: BaseException, task_error: BaseException | None) -> Failure:
-    """Convert a function's exception to a `Failure`.
+    """Convert the exception that a user function raised to a `Failure`.
 
-    Ctrl-C, the closing of the coroutine, and the caller's own cancellation are re-raised instead.
+    Ctrl-C, `GeneratorExit` from closing the coroutine, and the caller's own cancellation are
+    re-raised instead. ``task_error`` is the exception of a task in a nursery that the function left
+    open, if any. It is reported as the cause if that nursery cancelled the function.
     """
     try:
         if _is_from_outside(error):
@@ -103,7 +108,8 @@ def _to_failure(name: str, error: BaseException, task_error: BaseException | Non
         # No scope would catch this cancellation. It would silently end all tasks around the call.
         return Failure.capture(other_errors or _stray_cancellation(name, task_error))
     finally:
-        error = cancelled = None  # type: ignore[assignment]  # Their tracebacks refer to this frame.
+        # Break a reference cycle: the tracebacks of these exceptions refer to this frame.
+        error = cancelled = None  # type: ignore[assignment]
 
 
 def _stray_cancellation(name: str, cause: BaseException | None) -> RuntimeError:

@@ -1,4 +1,4 @@
-"""Runs user code in a task that is thrown away afterwards, with whatever the code left open."""
+"""Runs user code in a short-lived task, so that a nursery that it leaves open does no harm."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ T = TypeVar("T")
 async def run_in_disposable_task(function: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Run an async function in a child task, and return its result or raise its exception.
 
-    User code can leave a nursery open, for example in an unfinished async generator. Trio only
-    recovers from that when the task exits, and then fails the task's parent nursery. This function
-    ignores that error. A task with a leaked nursery should therefore return as soon as it can.
+    This protects the caller from user code that leaves a nursery open, for example in an unfinished
+    async generator. Trio cleans up such a nursery only when the task exits, and then raises an
+    error in the parent nursery, which this function ignores. So ``function`` should return promptly
+    once a nursery has leaked.
 
-    The `KeyboardInterrupt` of Ctrl-C is raised without an exception group around it.
+    On Ctrl-C, `KeyboardInterrupt` is raised without an exception group around it.
     """
     outcomes: list[outcome.Outcome[T]] = []
     name = trio.lowlevel.current_task().name

@@ -9,9 +9,9 @@ ADVICE = (
 
 
 def add_django_advice(error: BaseException) -> None:
-    """Put `ADVICE` in front of the message of Django's ``AppRegistryNotReady``.
+    """If ``error`` is Django's ``AppRegistryNotReady``, prepend setup advice to its message.
 
-    A note would not do, because remote callers get only the type and the message.
+    ``add_note`` would not work, because remote callers get only the type and the message.
     """
     cls = type(error)
     if (cls.__module__, cls.__name__) == ("django.core.exceptions", "AppRegistryNotReady"):

@@ -35,11 +35,11 @@ CallSpec: TypeAlias = tuple[Sequence[Any], Context]
 
 
 class Executor(ABC):
-    """Runs one user function.
+    """Runs the calls of one user function. Subclasses run them in tasks, threads or processes.
 
     Args:
       name: the function's name, for logs.
-      tasks: where submitted calls run.
+      tasks: the pool of Trio tasks that runs the calls from `submit` and `submit_serial`.
       encode: applied to each result as soon as the function has returned it, possibly in another
         thread. Callers get what it returns. If it raises, the call fails.
     """
@@ -51,18 +51,20 @@ class Executor(ABC):
 
     @abstractmethod
     def run_inline(self, args: Sequence[Any]) -> Coroutine[Any, Any, Any]:
-        """Like `run`, for callers whose task comes from `run_in_disposable_task`.
+        """Call the function without starting a new task, and return its result or a `Failure`.
 
-        This avoids starting a new task. If the calling task has a new entry in ``child_nurseries``
-        afterwards, the function has left a nursery open, and the task should exit promptly.
+        The calling task must have been started by `run_in_disposable_task`, because the function
+        may leave a nursery open. In that case the task has a new entry in ``child_nurseries``, and
+        should exit promptly. Other callers use `run`.
         """
 
     @abstractmethod
     async def iterate(self, args: Sequence[Any], buffer: ItemBuffer) -> Failure | None:
-        """Put the function's yielded items into a buffer, pausing while the buffer is full.
+        """Run a generator function and put its items into ``buffer``, waiting while that is full.
 
-        To stop early, close the buffer and cancel this call. The generator is then closed. The
-        calling task must be disposable, as for `run_inline`.
+        Return a `Failure` if the generator raises, and otherwise None. To stop early, close the
+        buffer and cancel this call, which closes the generator. The calling task must have been
+        started by `run_in_disposable_task`.
         """
 
     async def run(self, *args: Any) -> Any:
@@ -72,7 +74,10 @@ class Executor(ABC):
     def submit(
         self, args: Sequence[Any], context: Context, on_done: Callable[[Any], object]
     ) -> Submission:
-        """Start one call without waiting for it; see `submit_serial`."""
+        """Start one call in the background, and pass its result to ``on_done``.
+
+        See `submit_serial` for the possible results.
+        """
         return self.submit_serial([(args, context)], lambda _index, result: on_done(result))
 
     def submit_serial(
@@ -89,12 +94,12 @@ class Executor(ABC):
 
 
 class Submission:
-    """Calls that were started with `Executor.submit_serial`.
+    """A handle for calls that `Executor.submit_serial` runs one after the other.
 
     Attributes:
-      is_serial: whether each call so far has run in the event loop from its start to its end,
-        without waiting. Such calls cannot overlap with others.
-      on_wait: called when a call in the event loop ends that state, because it has to wait.
+      is_serial: true while every call has run in the event loop without ever suspending, and so
+        cannot have overlapped with other calls.
+      on_wait: called when ``is_serial`` becomes false because a call has suspended.
     """
 
     def __init__(
@@ -113,9 +118,9 @@ class Submission:
 
     @property
     def seconds_per_call(self) -> float:
-        """The average time of the finished calls, without queues and switches of threads.
+        """The average run time of the finished calls, excluding queueing and thread switches.
 
-        It is infinite if that time is not known for each of them.
+        It is infinite if no call has finished, or if one of the finished calls was not timed.
         """
         if self._timed_calls < max(1, self._index):
             return math.inf
@@ -131,9 +136,9 @@ class Submission:
             self._cancel(cancelled)
 
     def withdraw(self) -> int:
-        """Drop the calls after the current one, and return how many calls remain in total.
+        """Drop the calls that are queued behind the current one, without calling ``on_done``.
 
-        ``on_done`` is not called for the dropped calls.
+        Return the number of calls that were not dropped, including the finished ones.
         """
         del self._calls[self._settle_current_call() + 1 :]
         return len(self._calls)
@@ -156,11 +161,15 @@ class Submission:
             self._scope.cancel("the call was cancelled")
 
     def _settle_current_call(self) -> int:
-        """Return the index of the call that may be running. No later one starts unnoticed."""
+        """Return the index of the call that is running or is about to run.
+
+        A subclass whose worker starts calls on its own must first stop the worker from starting
+        more, so that the index stays correct.
+        """
         return self._index
 
     def _make_coroutine(self) -> Coroutine[Any, Any, Any] | None:
-        """Return the coroutine that runs the next call, or None if the call is not to run."""
+        """Return the coroutine that runs the next call, or None if that call was cancelled."""
         if self._index in self._cancelled:
             return None
         args, _context = self._calls[self._index]

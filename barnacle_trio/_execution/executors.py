@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from .process_pool import ProcessPool
 
-# `aio.in_asyncio` gives its wrapper this attribute: the wrapper, the function and the loop.
+# `aio.in_asyncio` sets this attribute on its wrapper, to ``(wrapper, function, loop)``.
 IN_ASYNCIO_ATTRIBUTE = "_barnacle_in_asyncio"
 
 _IMMUTABLE_TYPES = frozenset({int, float, bool, bytes, str, Atom, type(None)})
@@ -48,7 +48,11 @@ class Executors:
         return ProcessPool(self._nursery.start_soon)
 
     def thread_for(self, name: str, slots: int) -> AbstractContextManager[DedicatedThread | None]:
-        """Open the thread of a job function. With several slots, it has none of its own."""
+        """Return a context manager that provides a `DedicatedThread` for a job function.
+
+        ``slots`` is how many calls of the function may run concurrently. If that is more than one,
+        the context manager yields None, and the calls use the node's thread pool.
+        """
         if slots > 1:
             return nullcontext()
         return closing(DedicatedThread(self.threads, name, "job functions"))
@@ -66,13 +70,13 @@ class Executors:
 
         Args:
           function: the user's function.
-          encode: see `Executor`.
-          snapshot: an alternative to ``encode``, for callers that encode a result immediately.
-            In threads and asyncio tasks, other code could change a result before the caller gets
-            it, so there it is replaced by its encoded form.
-          thread: where the function runs if it is not async. By default, it runs in any thread.
-          loop: the asyncio loop in which its async code runs. By default, that runs on Trio, unless
-            the function comes from `aio.in_asyncio`.
+          encode: applied to each result as soon as the function returns it.
+          snapshot: use this instead of ``encode`` if the caller encodes each result on receipt.
+            Results from threads and asyncio tasks are then encoded in advance, because other code
+            could modify them before the caller receives them.
+          thread: the thread for a sync function. By default, the node's thread pool is used.
+          loop: the asyncio loop for an async function. By default, the function runs on Trio,
+            unless it was wrapped with `aio.in_asyncio`.
         """
         name = function_name(function)
         if _is_in_process(function):
@@ -98,7 +102,10 @@ class Executors:
 
 
 def unwrap_in_asyncio(function: Any) -> tuple[Any, asyncio.AbstractEventLoop | None]:
-    """Undo `aio.in_asyncio`: return the function, and its loop if it had that wrapper."""
+    """Return the function inside an `aio.in_asyncio` wrapper, and the wrapper's asyncio loop.
+
+    For any other function, return ``(function, None)``.
+    """
     if type(function) is partial:
         inner, loop = unwrap_in_asyncio(function.func)
         if loop is not None:
@@ -112,7 +119,7 @@ def unwrap_in_asyncio(function: Any) -> tuple[Any, asyncio.AbstractEventLoop | N
 
 
 def _is_in_process(function: Any) -> bool:
-    """Return whether a function comes from `in_process`, without loading that feature."""
+    """Return whether a function was wrapped with `in_process`, without importing `InProcess`."""
     module = sys.modules.get(f"{__package__}.process_executor")
     return isinstance(function, getattr(module, "InProcess", ()))
 

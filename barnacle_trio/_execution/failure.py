@@ -34,8 +34,8 @@ _RAISED = Atom("raised")
 _NOTE = Atom("note")
 
 _OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._remote.", "barnacle_trio._util.")
-_FAILURE_ATTRIBUTE = "_barnacle_failure"  # Of an exception that stands for a remote one.
-_CONTEXT_ATTRIBUTE = "_barnacle_context"  # Of an exception on its way to the log.
+_FAILURE_ATTRIBUTE = "_barnacle_failure"  # Set by `Failure.attach_to`.
+_CONTEXT_ATTRIBUTE = "_barnacle_context"  # Set by `attach_context`.
 
 
 class Frame(NamedTuple):
@@ -57,9 +57,10 @@ class ErlangError(NamedTuple):
 
 
 class DeclaredError(Contained):
-    """Wraps an exception that a remote function lists in ``raises``, with its term for callers.
+    """Wraps an exception whose class the remote function declares in its ``raises`` option.
 
-    If the exception cannot be sent, there is no term, and ``note`` says why.
+    ``term`` is the exception as an Erlang term, from which the caller rebuilds it. If the exception
+    could not be converted, ``term`` is None and ``note`` says why.
     """
 
     def __init__(self, error: BaseException, term: Any = None, note: str = "") -> None:
@@ -81,9 +82,10 @@ class Failure:
       members: the members of an exception group.
       node: the node where the error began, if that is another node.
       raised: the term from which a caller can rebuild the exception; see `DeclaredError`.
-      note: why a listed exception has no such term.
-      passed_on_as: if the other fields describe an error from another node, the type and message
-        of the local exception that stands for it. Reasons are made from these.
+      note: why ``raised`` is None although the exception's class is declared in ``raises``.
+      passed_on_as: set if the function propagated an error from a nested remote call. The other
+        fields then describe the original error, and this has the type and message of the local
+        exception, which `python_error` uses.
       erlang: set if the exception was a `RemoteError` or a `ProcessExit`.
       exception: the exception itself, for logs and local callers. Remote callers never depend on
         it. It keeps the function's local variables alive, so prefer `take_exception`.
@@ -133,7 +135,10 @@ class Failure:
 
     @property
     def reason(self) -> Any:
-        """The error reason for the caller. If user code supplied it, encoding it might fail."""
+        """The Erlang error reason to send to the caller.
+
+        If it comes from a user's `RemoteError` or `ProcessExit`, it may not be encodable.
+        """
         return self.python_error if self.erlang is None else self.erlang.reason
 
     @property
@@ -154,15 +159,16 @@ class Failure:
         )
 
     def take_exception(self) -> BaseException | None:
-        """Return `exception` and forget it, so that the function's variables can be freed."""
+        """Return and clear `exception`, so that the locals in its traceback can be freed."""
         exception = self.exception
         self.exception = None
         return exception
 
     def as_exception(self) -> Exception:
-        """Return and clear `exception`, wrapped in `Contained` if it is not an `Exception`.
+        """Return and clear `exception`, in a form that is safe to raise.
 
-        Raising the result therefore cannot end the program, as `SystemExit` would.
+        An exception such as `SystemExit`, which is not an `Exception` and could end the program, is
+        wrapped in `Contained`.
         """
         exception = self.take_exception() or RuntimeError(str(self))
         return exception if isinstance(exception, Exception) else Contained(exception)
@@ -187,7 +193,11 @@ class Failure:
         return "\n".join(lines)
 
     def attach_to(self, error: BaseException) -> None:
-        """Record that ``error`` stands for this remote failure, in case it is passed on."""
+        """Store this remote failure on ``error``, the local exception that is raised for it.
+
+        If a served function lets ``error`` propagate, its caller then gets the original traceback
+        too.
+        """
         vars(error)[_FAILURE_ATTRIBUTE] = self
 
     def to_term(self) -> dict[Atom, Any]:
@@ -224,7 +234,11 @@ class Failure:
 def remote_error(
     kind: str, reason: Any, stack: Any = (), *, node: str | None, failure: Failure | None
 ) -> RemoteError:
-    """Return the error for a call that failed at ``node``, with the details that it has sent."""
+    """Build the `RemoteError` for a call that failed on ``node``.
+
+    ``kind``, ``reason`` and ``stack`` are the parts of the Erlang error. ``failure`` adds the
+    Python message and traceback, if the node sent them.
+    """
     error = RemoteError(kind, reason, stack, node=node)
     if failure is None:
         return error
@@ -243,18 +257,22 @@ def remote_error(
 
 
 def attached_failure(error: BaseException) -> Failure | None:
-    """Return the remote failure for which an exception stands; see `Failure.attach_to`."""
+    """Return the remote failure that `Failure.attach_to` stored on ``error``, or None."""
     failure: Failure | None = vars(error).get(_FAILURE_ATTRIBUTE)
     return failure
 
 
 def attach_context(error: BaseException, context: Context) -> None:
-    """Record the context in which an exception is to be logged, unless it has one already."""
+    """Store a call's `contextvars` context on its exception, unless one is already stored.
+
+    The exception is later logged in that context, so that log filters see values such as a request
+    id.
+    """
     vars(error).setdefault(_CONTEXT_ATTRIBUTE, context)
 
 
 def take_context(error: BaseException, default: Context) -> Context:
-    """Remove and return what `attach_context` has recorded, or else return ``default``."""
+    """Remove and return the context that `attach_context` stored on ``error``, or ``default``."""
     context: Context = vars(error).pop(_CONTEXT_ATTRIBUTE, default)
     return context
 
@@ -325,7 +343,7 @@ def _message(error: BaseException) -> str:
 
 
 def extract_frames(error: BaseException, skip: tuple[str, ...] = _OWN_MODULES) -> tuple[Frame, ...]:
-    """Return an exception's traceback, without the frames of modules with the prefixes ``skip``."""
+    """Return an exception's traceback, omitting modules whose names start with one of ``skip``."""
     entries = [
         (frame.f_code, line)
         for frame, line in traceback.walk_tb(error.__traceback__)

@@ -16,20 +16,20 @@ from .failure import Failure, take_context
 logger = logging.getLogger("barnacle_trio.messages")
 logger.addFilter(escape_traceback)
 
-# This many errors of one remote function and kind are logged in an interval. Above that rate,
-# one is.
+# The most errors of one kind that a remote function logs per interval. While it fails more often,
+# only one error per interval is logged.
 MAX_ERRORS_PER_INTERVAL = 10
 INTERVAL_SECONDS = 60.0
 
 
 class FailureLog:
-    """Logs the failures of one function, each in the context of its call.
+    """Logs the exceptions of one served function, with a rate limit.
 
     Args:
       name: the name under which the function is served.
-      unit: what a call of it is called, such as "job".
-      is_remote_function: other functions have no ``raises``, so their exceptions may be ordinary
-        outcomes. They get one warning per interval for each kind.
+      unit: the word for one call in log messages, such as "job".
+      is_remote_function: if true, failures are logged as errors. Other functions cannot declare
+        expected exceptions with ``raises``, so each kind of failure gets one warning per interval.
     """
 
     def __init__(self, name: str, unit: str, *, is_remote_function: bool) -> None:
@@ -39,13 +39,14 @@ class FailureLog:
         self._log = logger.error if is_remote_function else logger.warning
         burst = MAX_ERRORS_PER_INTERVAL - 1 if is_remote_function else 0
         self._limiter = LogLimiter(INTERVAL_SECONDS, burst=burst)
-        self._context = copy_context()  # For what belongs to no call.
+        self._context = copy_context()  # For log records that belong to no call.
         self._has_timer = False
 
     def report(self, failure: Failure, context: Context | None = None) -> None:
-        """Log a failure, unless it is listed in ``raises``. This takes its exception.
+        """Log a failure, unless the function declares the exception in ``raises``.
 
-        ``context`` is used if none is attached to the exception.
+        This clears ``failure.exception``. The record is logged in the context that `attach_context`
+        stored on the exception, or else in ``context``.
         """
         error = failure.take_exception()
         if error is None:  # Several calls of a batch share this failure.
@@ -86,7 +87,10 @@ cleanup_log: ContextVar[FailureLog | None] = ContextVar("cleanup log", default=N
 
 
 def report_cleanup_failure(name: str, failure: Failure) -> None:
-    """Log a failure that is not a call's result, because the call ends with its cancellation."""
+    """Log an exception that a function raised while it was being cancelled.
+
+    The caller only sees the cancellation, so the exception would otherwise be lost.
+    """
     log = cleanup_log.get()
     if log is None:
         log_cleanup_error(name, failure.as_exception())

@@ -39,7 +39,7 @@ class ItemBuffer:
 
     @property
     def is_full(self) -> bool:
-        """Whether the producer has to pause."""
+        """Whether the buffer has exceeded its size limit, so that the producer must wait."""
         return self._bytes_put - self._bytes_taken > MAX_BUFFER_BYTES
 
     def put(self, data: bytes, *, from_thread: bool = False) -> bool:

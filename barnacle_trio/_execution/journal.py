@@ -1,9 +1,9 @@
-"""A file through which a worker process and its parent agree on how far a series of calls has got.
+"""A file that tracks a worker process's progress through a series (a batch) of calls.
 
-Both append to it, so the system puts their writes in one order. The worker appends the result of a
-call, and starts the next call only if the file has nothing but its results. The parent stops the
-series by appending a byte, and reads the results before that byte. So only the call after those
-results can be running, and no later one will start.
+The worker and its parent both append to the file, so the operating system orders their writes. The
+worker appends the result of each call, and starts the next call only if the file contains nothing
+but its own results. The parent stops the series by appending a byte, and reads the results before
+that byte. At most one more call can then be running, and no later one will start.
 
 The file is in memory. Unlike a pipe, it does not wake the parent for each result.
 """
@@ -20,7 +20,11 @@ _LENGTH_BYTES = 4  # Each result follows its length.
 
 
 class SeriesJournal:
-    """One process's handle for the file at ``path``."""
+    """An in-memory file in which a worker process records the results of a batch of calls.
+
+    The worker and its parent each open the file at ``path``. The parent can read the results before
+    the batch (a "series") ends, and stop the remaining calls.
+    """
 
     def __init__(self, path: str) -> None:
         self._file = FileIO(path, "a+")
@@ -29,11 +33,15 @@ class SeriesJournal:
         weakref.finalize(self, self._file.close)
 
     def begin(self) -> None:
-        """In the worker, begin a series."""
+        """Reset the count of written bytes before a new series of calls. Called in the worker."""
         self._appended_bytes = 0
 
     def append(self, result: bytes) -> bool:
-        """In the worker, record the result of a call. If that fails, the series must end."""
+        """Record the pickled result of a call. Called in the worker.
+
+        Return False if the worker must not start another call, because the file is full or the
+        parent has stopped the series.
+        """
         self._appended_bytes += _LENGTH_BYTES + len(result)
         if self._appended_bytes > MAX_JOURNAL_BYTES:
             return False
@@ -42,11 +50,14 @@ class SeriesJournal:
         return self._file.write(record) == len(record) and self._file.tell() == self._appended_bytes
 
     def clear(self) -> None:
-        """In the parent, prepare for the next series."""
+        """Empty the file before a new series of calls. Called in the parent."""
         self._file.truncate(0)
 
     def stop(self) -> list[bytes]:
-        """In the parent, keep further calls from starting, and return the results so far."""
+        """Stop the worker from starting more calls, and return the pickled results so far.
+
+        Called in the parent.
+        """
         self._file.write(_STOP)
         size = self._file.tell() - len(_STOP)
         self._file.seek(0)

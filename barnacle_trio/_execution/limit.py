@@ -18,13 +18,14 @@ _MAX_LOGGED_NAMES = 4
 
 
 class CapacityLimit:
-    """A `trio.CapacityLimiter` that knows which functions hold its slots and wait for them.
+    """A `trio.CapacityLimiter` that logs which functions hold its slots when a wait is long.
 
     Args:
       capacity: the number of slots.
-      what: what the slots are, in the plural, for the log.
-      extra_capacity: called if no slot was released for `CHECK_INTERVAL`, with the number of slots
-        that it has added so far. It returns how many more to add until no caller waits any more.
+      what: a plural noun for the slots in log messages, such as "worker processes".
+      extra_capacity: called when callers wait and no slot was released for `CHECK_INTERVAL`. It
+        receives the number of extra slots so far, and returns how many more to add. The extra slots
+        are removed when no caller is waiting.
     """
 
     def __init__(
@@ -34,7 +35,7 @@ class CapacityLimit:
         self._extra_capacity = extra_capacity
         self._limiter = trio.CapacityLimiter(capacity)
         self._holders: dict[object, str] = {}
-        self._waiters: dict[object, tuple[str, float]] = {}  # With the time at which each began.
+        self._waiters: dict[object, tuple[str, float]] = {}  # Function name and start time.
         self._releases = 0
         self._is_monitored = False
 
@@ -82,7 +83,10 @@ class CapacityLimit:
 
     @contextmanager
     def extra_slot(self) -> Iterator[None]:
-        """Add a slot during the block. Leaving it never waits, so the limit may be exceeded."""
+        """Raise the limit by one for the duration of the ``with`` block.
+
+        Exiting does not wait for a free slot, so the lowered limit may be exceeded for a while.
+        """
         self._limiter.total_tokens += 1
         try:
             yield

@@ -43,7 +43,7 @@ class LogReceiver:
 
     def __init__(self, address: LogAddress | None) -> None:
         self.address = address  # None if records cannot be received.
-        self.interrupted: dict[str, None] = {}  # Modules whose import a process did not survive.
+        self.interrupted: dict[str, None] = {}  # Modules that a worker died while importing.
 
     async def read(self, stream: trio.SocketStream) -> None:
         """Read the records of one process, in the format of `logging.handlers.SocketHandler`."""
@@ -64,7 +64,10 @@ class LogReceiver:
             self.interrupted[module_being_imported] = None
 
     async def _authenticate(self, stream: trio.SocketStream) -> bool:
-        """Return whether a connection starts with the password. Nothing else may be unpickled."""
+        """Return whether the peer sends the correct password first.
+
+        This must be checked before any of its data is unpickled.
+        """
         password = self.address.password if self.address else b""
         received = b""
         with trio.move_on_after(PASSWORD_TIMEOUT):
@@ -141,7 +144,7 @@ async def _listen(stack: ExitStack) -> tuple[LogAddress, trio.SocketListener]:
 
 
 def _take_record(data: bytearray) -> bytearray | None:
-    """Remove the first pickled record from ``data`` and return it, if it is complete."""
+    """Remove and return the first length-prefixed record in ``data``, or None if incomplete."""
     end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
     if len(data) < end:
         return None
@@ -152,7 +155,11 @@ def _take_record(data: bytearray) -> bytearray | None:
 
 
 def _handle_record(pickled: bytearray) -> str | None:
-    """Log a worker's pickled record. For an import report, return the module name instead."""
+    """Unpickle a worker's log record, pass it to this process's loggers, and return None.
+
+    A special record reports which module the worker is importing. It is not logged: the module's
+    name is returned instead, or ``""`` if the import has ended.
+    """
     try:
         record = logging.makeLogRecord(pickle.loads(pickled))  # noqa: S301
         if record.name == worker_main.IMPORT_RECORD:

@@ -35,7 +35,10 @@ def _find_dumps() -> Callable[[object], bytes]:
 
 
 def pickle_now(value: object) -> object:
-    """Pickle a value, and return an object that cannot fail to pickle, and unpickles as it."""
+    """Pickle ``value`` immediately, and return a wrapper that unpickles as ``value``.
+
+    Any pickling error is thus raised here, and not later when the wrapper is sent to a worker.
+    """
     return _Deferred(partial(pickle.loads, dumps(value)))
 
 
@@ -50,12 +53,16 @@ def picklable_or_repr(value: object) -> object:
 
 @dataclass(frozen=True)
 class PickledFailure:
-    """A failure whose parts are pickled separately, so that the plain data always arrives."""
+    """A `Failure` on its way from a worker process to the parent.
+
+    The exception object and the Erlang reason are pickled separately. If either cannot be pickled
+    or unpickled, the type name, message and traceback still arrive.
+    """
 
     failure: Failure
     erlang: bytes | None
     exception: bytes | None
-    values: dict[str, str]  # Of `propagate_context`, where the exception was raised.
+    values: dict[str, str]  # The `propagate_context` values when the exception was raised.
 
     @staticmethod
     def capture(error: BaseException) -> PickledFailure:
@@ -97,7 +104,10 @@ def _loads_or_none(data: bytes | None) -> Any:
 
 
 class _ExceptionCopy:
-    """Unpickles as a copy of an exception, with its traceback, cause, context and members."""
+    """A picklable stand-in for an exception, which unpickles as a copy of that exception.
+
+    Unlike plain pickling, it preserves the traceback, the cause, the context and a group's members.
+    """
 
     def __init__(self, error: BaseException, seen: set[int]) -> None:
         seen.add(id(error))

@@ -84,8 +84,8 @@ def in_process(function: Callable[P, Result]) -> InProcess[P, Result]:
 
     Use it for CPU-bound Python code, which holds the interpreter lock and would slow down
     everything else from a thread. Processes start on demand, are reused, and end with the node.
-    One call runs for each core that the program may use. If a call is cancelled, its process is
-    killed; a process that is still starting is kept for the next call.
+    At most one call runs at a time for each core that the program may use. If a call is cancelled,
+    its process is killed; a process that is still starting is kept for the next call.
 
     Args:
       function: a function at the top level of a module, so not a lambda or a nested function.

@@ -41,14 +41,15 @@ _started_pids: set[int] = set()
 
 
 class WorkerProcess:
-    """One worker process.
+    """A handle for one worker process.
 
-    It has its own trio-parallel context, so that all calls of a stream reach the same process.
+    Each handle has its own trio-parallel context, so that consecutive calls reach the same process.
+    A stream needs this, because its generator lives in that process.
     """
 
     def __init__(self, context: WorkerContext) -> None:
         self.lifetime = trio.CancelScope()  # The process exits when this is cancelled.
-        self.journal: SeriesJournal | None = None  # Without one, it gets only single calls.
+        self.journal: SeriesJournal | None = None  # If None, calls are sent one at a time.
         self._context = context
 
     @property
@@ -71,14 +72,18 @@ class WorkerProcess:
             raise
 
     async def share_journal(self) -> None:
-        """Create `journal`, if the system lets both processes open a file in memory."""
+        """Set `journal` to an in-memory file that the worker opens too, if the system allows that.
+
+        The journal lets the worker run several calls per request; see `SeriesJournal`.
+        """
         opened = open_memory_file("barnacle-journal")
         if opened is None:
             return
 
         file, own_path = opened
         with file, suppress(OSError):
-            path = Path(own_path)  # Its directory is a link to that of the process which reads it.
+            # The directory is a symlink whose target differs per process, so resolve it here.
+            path = Path(own_path)
             await self.call(worker_main.open_journal, str(path.parent.resolve() / path.name))
             self.journal = SeriesJournal(own_path)
 
@@ -123,10 +128,12 @@ class ProcessPool:
     async def borrow(
         self, name: str, function: Callable[..., Any], limit: CapacityLimit
     ) -> AsyncIterator[WorkerProcess]:
-        """Lend out an idle process, or a new one that has imported ``function``, within ``limit``.
+        """Take a slot of ``limit``, and lend a worker process for the ``async with`` block.
 
-        If the caller is cancelled while a process starts, that process is kept for the next caller.
-        Otherwise, callers with a short timeout would never get one. ``name`` is for logs.
+        An idle process is reused. Otherwise a new one starts, and imports the module of
+        ``function``. If the caller is cancelled meanwhile, the new process is kept for the next
+        caller, or callers with a short timeout would never get one. ``name`` is the function's
+        name, for logs.
         """
         holder = object()
         await limit.acquire(holder, name)
@@ -259,7 +266,10 @@ class ProcessPool:
 
 
 def _kill_remaining_processes() -> None:
-    """Kill the workers of an abandoned event loop. They ignore the SIGTERM of `multiprocessing`."""
+    """At exit, kill any worker processes that their event loop did not shut down.
+
+    `multiprocessing` would send them SIGTERM, which they ignore, and then wait forever.
+    """
     import multiprocessing
 
     for process in multiprocessing.active_children():

@@ -1,4 +1,4 @@
-"""Sends short calls to a worker process together, although each can still fail by itself."""
+"""Sends short calls to a worker process in batches. Each call still has its own outcome."""
 
 from __future__ import annotations
 
@@ -23,17 +23,23 @@ MAX_SERIES_SECONDS = 0.02
 
 
 class _Series:
-    """Consecutive calls that a worker process is running. ``first`` is the index of the first."""
+    """A batch of calls that was sent to a worker process, which runs them one after the other.
+
+    ``first`` is the index of the batch's first call among the submitted calls.
+    """
 
     def __init__(self, journal: SeriesJournal, first: int) -> None:
         journal.clear()
         self._journal = journal
         self._last = first
         self.is_stopped = trio.Event()
-        self.results: deque[bytes] = deque()  # Of the calls before the last, until delivered.
+        self.results: deque[bytes] = deque()  # Pickled results that are not yet delivered.
 
     def stop(self) -> int:
-        """Keep further calls from starting. Return the index of the only one that may still run."""
+        """Stop the worker from starting more calls, and collect the results so far in `results`.
+
+        Return the index of the one call that may still be running.
+        """
         if not self.is_stopped.is_set():
             self.is_stopped.set()
             self.results.extend(self._journal.stop())
@@ -42,10 +48,10 @@ class _Series:
 
 
 class ProcessSubmission(Submission):
-    """Submitted calls that go to worker processes in series; see `journal.py`.
+    """Runs submitted calls in worker processes, sending several at a time as a "series".
 
-    A cancellation or the death of the process ends a series. The calls that have not started then
-    form the next one.
+    A series ends early if a call is cancelled or the process dies. The calls that have not started
+    are then sent as a new series. See `journal.py` for how a series is stopped.
     """
 
     def __init__(
@@ -71,7 +77,10 @@ class ProcessSubmission(Submission):
         return call_contained(self._executor.name, self._run)
 
     async def _run(self) -> Any:
-        """Run one or more calls. Return the result of the last, and deliver the others."""
+        """Borrow a worker process, and run the next call or series of calls in it.
+
+        Return the result of the last call that ran. Earlier results go directly to ``on_done``.
+        """
         pool = self._pool
         async with pool.borrow(self._executor.name, self._function, pool.call_limit) as worker:
             result, count, seconds = await self._run_series(worker)
@@ -79,7 +88,11 @@ class ProcessSubmission(Submission):
         return complete(result, self._executor.encode)
 
     async def _run_series(self, worker: WorkerProcess) -> Any:
-        """Run the current call, and if possible the next ones. Return a `SeriesReply`."""
+        """Run the current call in ``worker``, together with the following calls if possible.
+
+        Return the last call's result, the number of calls that ran, and their total time in
+        seconds.
+        """
         call = partial(worker.call, worker_main.call_series, self._function)
         if worker.journal is None or (calls := self._pickle_series()) is None:
             args, _context = self._calls[self._index]
@@ -100,7 +113,11 @@ class ProcessSubmission(Submission):
         return reply
 
     def _pickle_series(self) -> object | None:
-        """Return the arguments up to the next cancelled call, or None if they form no series."""
+        """Pickle the arguments of the remaining calls, up to the first cancelled call.
+
+        Return None if there are fewer than two such calls, or if pickling fails. The current call
+        is then sent by itself.
+        """
         end = min((i for i in self._cancelled if i >= self._index), default=len(self._calls))
         if end - self._index < 2:
             return None
@@ -126,7 +143,7 @@ class ProcessSubmission(Submission):
 
 
 def complete(result: Any, encode: Encoder | None) -> Any:
-    """Convert what a worker process has returned for a call to the executor's result."""
+    """Process a worker's reply: unpickle a `PickledFailure`, or apply ``encode`` to a result."""
     if type(result) is PickledFailure:
         return result.unpickle()
     return result if encode is None else encode(result)

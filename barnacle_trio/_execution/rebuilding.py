@@ -19,7 +19,7 @@ _BUILTIN_FIELDS = {
 
 
 def builtin_fields(error: BaseException) -> dict[str, Any]:
-    """Return the fields that an exception has from its built-in classes, unless they are None."""
+    """Return the attributes that ``vars(error)`` omits, such as ``OSError.errno``, unless None."""
     names = [name for cls in type(error).__mro__ for name in _BUILTIN_FIELDS.get(cls, ())]
     return {name: value for name in names if (value := getattr(error, name, None)) is not None}
 

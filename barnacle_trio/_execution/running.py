@@ -25,7 +25,10 @@ STUCK_TIMEOUT = 10.0  # Seconds from its cancellation until a call that still ru
 
 
 class RunningCall:
-    """One call of a user function. Its executor records where it runs, through `current_call`.
+    """A call of a user function that is in progress, tracked for diagnostics.
+
+    The executor finds this object in `current_call`, and records the thread or coroutine that runs
+    the function.
 
     Attributes:
       name: the name under which the function is served.
@@ -107,9 +110,10 @@ class track_thread:
 
 
 def thread_released() -> AbstractContextManager[None]:
-    """If the current call runs in a thread, exempt the thread from its limit during the block.
+    """Return a context manager that exempts the current call's thread from the thread limit.
 
-    A function that waits for nested calls must not keep them from getting threads.
+    Use it while the function waits for nested calls, which may need threads themselves. It does
+    nothing if the call does not run in a thread.
     """
     call = current_call.get()
     if call is None or call.thread_limit is None:

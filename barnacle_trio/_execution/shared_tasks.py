@@ -18,18 +18,19 @@ MAX_IDLE_TASKS = 100
 # Tasks are added two at a time once this many functions in a row have suspended.
 _BURST_THRESHOLD = 4
 
-# Runs a function until it suspends, and returns the rest of it, or None if it has finished. The
-# rest is awaited in the given cancel scope, which contains nothing else.
+# Runs an async function until it first suspends. Returns an awaitable that resumes the function, or
+# None if it has finished. The awaitable runs in the given cancel scope, which holds nothing else.
 Starter: TypeAlias = Callable[[trio.CancelScope], Awaitable[None] | None]
 
 
 class SharedTasks:
-    """Runs queued functions in a few reused tasks.
+    """A pool of reusable Trio tasks that runs queued async functions.
 
-    One task runs the functions one after the other. When a function suspends, it keeps that task,
-    and another task takes over the queue.
+    One task runs the functions one after the other. If a function suspends, that task stays with
+    the function, and another task takes over the queue.
 
-    The tasks are disposable, so the functions may use `Executor.run_inline`.
+    The tasks are started by `run_in_disposable_task`, so the functions may use
+    `Executor.run_inline`.
 
     Args:
       nursery: where the tasks run.
@@ -52,9 +53,9 @@ class SharedTasks:
         return len(self._queue)
 
     def add(self, starter: Starter, *, first: bool = False) -> None:
-        """Start a function as soon as the earlier ones have finished or suspended.
+        """Queue a function, to start once all earlier ones have finished or suspended.
 
-        If ``first`` is true, it goes before the queued functions.
+        If ``first`` is true, it goes to the front of the queue.
         """
         if not self._available_task_count:
             self._add_task()
@@ -137,9 +138,10 @@ class SharedTasks:
         return True
 
     def _hand_over_queue(self) -> None:
-        """Find tasks for the queued functions, because the current task is about to suspend.
+        """Wake or start other tasks to serve the queue, because this task is about to suspend.
 
-        One is enough while functions resume quickly, since their tasks then take the next ones.
+        One task is usually enough, since a task returns to the queue when its function finishes.
+        Two are added if many functions in a row have suspended.
         """
         wanted_task_count = 2 if self._suspended_in_a_row >= _BURST_THRESHOLD else 1
         for _ in range(min(wanted_task_count, len(self._queue) - self._available_task_count)):
@@ -168,7 +170,10 @@ async def _raise(error: BaseException) -> NoReturn:
 
 
 def start_eagerly(coroutine: Coroutine[Any, Any, None], context: Context) -> Awaitable[None] | None:
-    """Like `first_step`, for a coroutine without a result. Return None if it has finished."""
+    """Run a coroutine in ``context`` until it first suspends, discarding any result.
+
+    Return an awaitable that resumes the coroutine, or None if it has already finished.
+    """
     try:
         return first_step(coroutine, context)
     except StopIteration:

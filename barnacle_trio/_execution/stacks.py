@@ -20,15 +20,16 @@ _MAX_SCANNED_ENTRIES = 200
 
 
 def to_stack(failure: Failure) -> list[Any]:
-    """Return the stack trace for a failure, innermost frame first.
+    """Convert a failure to an Erlang stack trace, innermost frame first.
 
-    If the reason and the frames do not say everything, the first Python entry has the rest.
+    Details that fit neither the error reason nor the frames, such as the exception's cause, are
+    attached to the first Python entry.
     """
     stack: list[Any] = []
     if failure.erlang is not None:
         if isinstance(failure.erlang.stack, (list, tuple)):
             stack = list(failure.erlang.stack)
-        if failure.node is None:  # The function has made up this error, and chosen its stack.
+        if failure.node is None:  # The function created this error itself, with its own stack.
             return stack
         stack = [entry for entry in stack if not _is_python_entry(entry)]
 
@@ -43,7 +44,7 @@ def to_stack(failure: Failure) -> list[Any]:
 
 
 def details_entry(failure: Failure) -> tuple[Atom, Atom, int, list[Any]]:
-    """Return a stack entry that carries a failure without frames."""
+    """Return a dummy Erlang stack entry that carries a failure's details, except its traceback."""
     return _PYTHON, _CALL, 0, [_details_item(failure)]
 
 
@@ -52,7 +53,10 @@ def _details_item(failure: Failure) -> tuple[Atom, Any]:
 
 
 def from_stack(reason: Any, stack: Any) -> Failure | None:
-    """Read the result of `to_stack`. Return None if the stack is not from a Python node."""
+    """Rebuild a `Failure` from an Erlang error reason and the stack trace that `to_stack` made.
+
+    Return None if the error did not come from a Python node.
+    """
     if type(stack) is not list:
         return None
 

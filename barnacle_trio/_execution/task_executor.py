@@ -49,8 +49,8 @@ async def copy_async_items(
 ) -> None:
     """Put the items of an async iterable into a buffer, and close the iterable afterwards.
 
-    ``pause`` lets other tasks run, and waits for space. With its own ``pause``, asyncio can use
-    this function too.
+    ``pause`` is awaited regularly, to let other tasks run and to wait for space in the buffer. The
+    default is for Trio; asyncio callers pass their own.
     """
     iterator = aiter(iterable)
     try:

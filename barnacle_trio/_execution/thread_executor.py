@@ -53,10 +53,11 @@ _NEEDS_LOOP: Any = object()  # The function must be called again in the event lo
 
 
 class ThreadExecutor(Executor):
-    """Runs a function in a thread, because it may block.
+    """Runs a sync function in a thread, because it may block.
 
-    If the function returns an awaitable or an async iterable, the event loop takes over. A function
-    that cannot even be called without the loop moves there; see `loop_fallback`.
+    If the function returns an awaitable or an async iterable, that is consumed in the event loop.
+    If it fails because it needs a running event loop, it is called in the loop from then on; see
+    `loop_fallback`.
     """
 
     def __init__(
@@ -111,7 +112,11 @@ class ThreadExecutor(Executor):
         return super().submit_serial(calls, on_done)
 
     async def complete(self, call: ThreadCall) -> Any:
-        """Like `run_inline`, for a call that was already given to a thread."""
+        """Wait for a call that was queued for a thread, and return its result or a `Failure`.
+
+        If that thread skipped the call, run it in a thread of its own. If the function returned an
+        awaitable, await it in this task.
+        """
         result = call.take_result() if call.is_done else await call.wait()
         if result is NOT_RUN:
             try:
@@ -124,7 +129,11 @@ class ThreadExecutor(Executor):
         return result
 
     def call_blocking(self, args: Sequence[Any]) -> Any:
-        """Call the function in this thread. Return its result, a `Failure` or `Unfinished`."""
+        """Call the function in the current thread, and return its result or a `Failure`.
+
+        Return `Unfinished` if the event loop must finish the call, for example by awaiting the
+        result.
+        """
         try:
             with track_thread(self.pool.limit):
                 result = self._function(*args)
@@ -230,7 +239,10 @@ class ThreadExecutor(Executor):
         return result
 
     async def _run_outside_pool(self, work: Callable[[], Any]) -> Any:
-        """Run ``work``, which never raises, in the dedicated thread or else in a new one."""
+        """Run ``work`` in the function's dedicated thread if available, or else in a new thread.
+
+        ``work`` must not raise.
+        """
         call = ThreadCall(_Work(self.name, work), (), copy_context())
         if self._dedicated is not None and self._dedicated.try_put(call):
             result = await call.wait()
@@ -274,7 +286,7 @@ class ThreadExecutor(Executor):
 
 @dataclass
 class _Work:
-    """A `BlockingFunction` for a single call."""
+    """Adapts a callable without arguments to `BlockingFunction`, so that a thread can run it."""
 
     name: str
     function: Callable[[], Any]
@@ -308,9 +320,10 @@ def _copy_items(iterable: Iterable[Any], buffer: ItemBuffer) -> None:
 
 
 class _ThreadSubmission(Submission):
-    """Submitted calls that go to one thread together, by means of ``put``.
+    """Runs submitted calls in one thread, as a chain that ``put`` queues in a single step.
 
-    If one of them needs the event loop, or the thread skips it, a shared task continues from there.
+    If the thread skips a call, or a call needs the event loop, a Trio task takes over that call and
+    the remaining ones.
     """
 
     _executor: ThreadExecutor
@@ -343,7 +356,7 @@ class _ThreadSubmission(Submission):
     def _on_notified(self, call: ThreadCall) -> None:
         if self._is_in_task:
             return
-        if not call.is_done:  # It has only turned out to be slow.
+        if not call.is_done:  # The notification only says that the call is slow.
             call.notify = self._on_notified
             return
 

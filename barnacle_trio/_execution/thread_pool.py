@@ -4,6 +4,9 @@ Handing a call to a thread takes longer than most functions do. Quick functions 
 thread, which runs all queued calls in a row. A slow function gets a thread for each call. If a
 function turns out to be slow in the shared thread, the calls behind it move to a new shared thread.
 A function that takes one call at a time has a dedicated thread instead.
+
+A chain is a list of calls, linked by `ThreadCall.next`, that is queued as a unit and runs in order.
+In a handoff, the event loop blocks briefly for a call's result instead of being woken for it later.
 """
 
 from __future__ import annotations
@@ -65,9 +68,10 @@ class BlockingFunction(Protocol):
 
 
 class Unfinished:
-    """A thread's result for a call that the event loop has to complete.
+    """Returned by a thread in place of a result, if the event loop must finish the call.
 
-    It holds an awaitable that the function returned, or an exception that the loop must handle.
+    It holds either an awaitable that the function returned, or an exception that only the loop can
+    handle, such as `trio.Cancelled`.
     """
 
     __slots__ = ("awaitable", "error")
@@ -78,7 +82,10 @@ class Unfinished:
 
 
 class ThreadCall:
-    """A call that is queued for a `SerialThread`, runs there, or has finished."""
+    """One call of a sync function in a `SerialThread`: its arguments, its state and its result.
+
+    Calls can be linked through ``next`` into a chain, which the thread runs in order.
+    """
 
     __slots__ = (
         "args",
@@ -123,18 +130,22 @@ class ThreadCall:
 
     @property
     def has_returned(self) -> bool:
-        """Whether `result` is the function's final result or a `Failure`."""
+        """Whether the function has returned or raised, and the event loop has nothing to finish."""
         return self.is_done and self.result is not NOT_RUN and type(self.result) is not Unfinished
 
     def is_chain_done(self) -> bool:
-        """Return whether this call and the calls that are chained to it are done."""
+        """Return whether this call and all calls that follow it through ``next`` are done."""
         call: ThreadCall | None = self
         while call is not None and call.is_done:
             call = call.next
         return call is None
 
     def claim(self) -> bool:
-        """Claim the right to run or withdraw this call. Return True only to the first claimant."""
+        """Atomically claim this call, and return whether this was the first claim.
+
+        The thread claims a call to run it, and the event loop claims a call to withdraw it, so only
+        one of the two happens.
+        """
         try:
             return self.unclaimed.pop()
         except IndexError:
@@ -180,8 +191,9 @@ class ThreadCall:
 class SerialThread:
     """A thread that runs queued calls one after the other.
 
-    A system task hosts the thread. Whatever a function does through `trio.from_thread` runs in that
-    task. Trio cannot take back the cancellation of a thread, so the thread is replaced after one.
+    A Trio system task starts the thread, and runs whatever a function requests through
+    `trio.from_thread`. Trio cannot undo the cancellation of a thread, so the thread is restarted
+    after a running call was cancelled.
 
     Args:
       name: the name of the thread.
@@ -216,12 +228,12 @@ class SerialThread:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call is queued or running, or the thread is between two calls of a chain."""
+        """Whether any queued call has not finished yet."""
         return self._ended_chains < self._queued_chains
 
     @property
     def runs_last_call(self) -> bool:
-        """Whether a call is running, and no other is queued or chained behind it."""
+        """Whether a call is running, and no other call is waiting for this thread."""
         call = self.current
         return call is not None and call.next is None and self._queue.empty()
 
@@ -231,7 +243,7 @@ class SerialThread:
         return self._is_hosted and not self.is_busy and not self._finished
 
     def put(self, call: ThreadCall) -> None:
-        """Queue a call, together with the calls that are chained to it."""
+        """Queue a call, and the calls that follow it through ``call.next``."""
         self._queued_chains += 1
         self._queue.put(call)
         if self._has_mock_clock:
@@ -241,23 +253,29 @@ class SerialThread:
             trio.lowlevel.spawn_system_task(self._host, context=Context())
 
     def stop(self) -> list[ThreadCall]:
-        """Let the thread exit after its current chain of calls. Return the queued calls."""
+        """Make the thread exit after the running call and the calls that are linked to it.
+
+        Remove the other calls from the queue, and return them.
+        """
         self.is_stopping = True
         calls = self._take_queued()
         self._queue.put(None)
         return calls
 
     def skip(self, call: ThreadCall | None) -> None:
-        """Mark ``call`` and the calls chained after it as finished, without running them.
+        """Mark ``call`` and the calls that follow it through ``next`` as finished, without running.
 
-        Call `deliver` afterwards to notify their owners.
+        Their result stays `NOT_RUN`. Call `deliver` afterwards to run their ``notify`` callbacks.
         """
         while call is not None:
             self._finished.append(call)
             call = call.next
 
     def deliver_soon(self, call: ThreadCall) -> None:
-        """Deliver a call that has finished during a handoff, once its submitter has returned."""
+        """Schedule the ``notify`` callback of a call that finished while `_Handoff` waited for it.
+
+        The callback must not run before the code that submitted the call has returned.
+        """
 
         async def deliver() -> None:
             self.deliver()
@@ -267,7 +285,7 @@ class SerialThread:
             trio.lowlevel.spawn_system_task(deliver, context=Context())
 
     def deliver(self) -> None:
-        """Mark the finished calls as done, and notify their owners."""
+        """Set ``is_done`` on the calls that have finished, and run their ``notify`` callbacks."""
         while self._finished:
             call = self._finished.popleft()
             call.is_done = True
@@ -331,8 +349,9 @@ class SerialThread:
     def _work(self, scope: trio.CancelScope, call: ThreadCall | None) -> ThreadCall | None:
         """Run queued calls until the thread is stopped or has been idle for too long.
 
-        This also returns if a running call is cancelled. The result is then the next call of that
-        call's chain, if any.
+        This is the thread's main function. It also returns after a running call was cancelled,
+        because the thread must then be restarted. In that case it returns the cancelled call's
+        ``next``, for the new thread to run first.
         """
         self.ident = threading.get_ident()
         while True:
@@ -349,7 +368,10 @@ class SerialThread:
                 return call
 
     def _run(self, call: ThreadCall, scope: trio.CancelScope) -> tuple[ThreadCall | None, bool]:
-        """Run one call. Return the next call of its chain, and whether the scope was cancelled."""
+        """Run one call in this thread, and arrange for the event loop to get its result.
+
+        Return the linked call to run next, if any, and whether ``scope`` was cancelled meanwhile.
+        """
         start = perf_counter()
         self.call_started_at = start
         self.current = call
@@ -393,10 +415,10 @@ class SerialThread:
 
 
 class _Handoff:
-    """Starts calls, and blocks the event loop for up to `HANDOFF_TIMEOUT` until each is done.
+    """Passes a call to a thread, and blocks the event loop briefly to wait for the result.
 
-    That costs two thread switches. Waking the loop through its selector costs several times as much
-    as a whole call of an async handler.
+    For a quick function, this costs only two thread switches, which is much cheaper than waking the
+    loop through its selector. The wait lasts at most `HANDOFF_TIMEOUT`.
     """
 
     def __init__(self) -> None:
@@ -405,11 +427,14 @@ class _Handoff:
         self._lock.acquire()
 
     def back_off(self) -> None:
-        """Do not wait for the next few calls."""
+        """Queue the next few calls without blocking the event loop for their results."""
         self._backoff_calls = _CALLS_BEFORE_HANDOFF_RETRY
 
     def put(self, thread: SerialThread, call: ThreadCall) -> bool:
-        """Start a call. Return True if it has finished; the thread then does not deliver it."""
+        """Queue ``call`` for ``thread``, wait briefly, and return whether the call has finished.
+
+        If it has, the thread neither sets ``call.is_done`` nor runs ``call.notify``.
+        """
         if self._backoff_calls:
             self._backoff_calls -= 1
             thread.put(call)
@@ -428,7 +453,10 @@ class _Handoff:
         return False
 
     def submit(self, thread: SerialThread, call: ThreadCall) -> bool:
-        """Like `put`, but the call's owner is always notified, in a later pass of the loop."""
+        """Like `put`, but ``call.notify`` runs even if the call finishes during the wait.
+
+        It never runs before this method has returned.
+        """
         if call.next is not None or not thread.is_idle:
             self.back_off()  # Calls that arrive together are cheaper to deliver together.
         if self.put(thread, call):
@@ -438,7 +466,7 @@ class _Handoff:
 
 
 def _release_handoff(call: ThreadCall) -> bool:
-    """Wake the event loop if it is still blocked on this call."""
+    """Wake the event loop if it is blocked waiting for this call, and return whether it was."""
     try:
         call.handoff.pop().release()
     except IndexError:
@@ -455,7 +483,11 @@ def record_duration(function: BlockingFunction, seconds: float) -> None:
 
 
 class ThreadPool:
-    """Manages a node's threads: one that all quick functions share, and limits on the rest."""
+    """A node's threads for sync functions.
+
+    Quick functions share one thread. Each call of a slow function gets its own thread, up to a
+    limit.
+    """
 
     def __init__(self) -> None:
         self._dedicated: dict[str, set[DedicatedThread]] = defaultdict(set)  # By kind.
@@ -481,7 +513,7 @@ class ThreadPool:
 
     @trio.lowlevel.enable_ki_protection  # An interrupted handoff would lose the call's result.
     def put(self, call: ThreadCall) -> None:
-        """Queue a call for the shared thread. If the call is alone, wait briefly for its result."""
+        """Queue a call for the shared thread. If that is idle, wait briefly for the result."""
         # The watch ends while a call is running only if that call is slow.
         if not self._is_watched and (slow_call := self._shared.current) is not None:
             self._replace_shared_thread(slow_call)
@@ -600,7 +632,7 @@ class ThreadPool:
 
 
 def _waits_for_event_loop(frame: FrameType) -> bool:
-    """Return whether a frame belongs to one of the ways in which a thread can call a node."""
+    """Return whether a stack frame shows that its thread is blocked on a call to an event loop."""
     module = frame.f_globals.get("__name__")
     if module == "concurrent.futures._base":  # The result of `asyncio.run_coroutine_threadsafe`.
         return is_in_asyncio_loop()
@@ -611,7 +643,8 @@ class DedicatedThread:
     """A thread reserved for a function that takes one call at a time. It starts on first use.
 
     Such a function can keep objects that belong to one thread, such as an SQLite connection.
-    Each ``kind`` of function, named in the plural, has its own `MAX_DEDICATED_THREADS`.
+    ``kind`` is a plural noun such as "handlers". A node has at most `MAX_DEDICATED_THREADS` threads
+    of each kind.
     """
 
     def __init__(self, pool: ThreadPool, name: str, kind: str = "handlers") -> None:
@@ -623,16 +656,21 @@ class DedicatedThread:
         self._is_watched = False
 
     def try_put(self, call: ThreadCall) -> bool:
-        """Start a call for which the caller waits. Return False if the thread is not available."""
+        """Start a call in this thread, or return False if the thread is not available.
+
+        If the call finishes within a brief wait, ``call.is_done`` is set. Otherwise, the caller
+        must await ``call.wait()``.
+        """
         thread = self.acquire()
         if thread is not None:
             call.is_done = self._handoff.put(thread, call)
         return thread is not None
 
     def acquire(self) -> SerialThread | None:
-        """Return the thread, unless the node has too many of them or a call is using it.
+        """Return the thread, or None if it is busy or the node has too many dedicated threads.
 
-        A job that waits for nested calls keeps the thread, although it has given up its slot.
+        It can be busy because a job that waits for nested calls lets the next job start, but still
+        occupies the thread.
         """
         if self._thread is None and self._pool.reserve_dedicated(self):
             self._thread = SerialThread(self.name)
@@ -640,7 +678,7 @@ class DedicatedThread:
 
     @trio.lowlevel.enable_ki_protection  # An interrupted handoff would lose the call's result.
     def submit(self, thread: SerialThread, call: ThreadCall) -> None:
-        """Start a chain of calls in the thread that `acquire` has returned."""
+        """Start ``call`` and the calls linked to it in ``thread``, which `acquire` has returned."""
         self._handoff.submit(thread, call)
         if call.next is not None and not self._is_watched:
             self._is_watched = True
@@ -654,7 +692,11 @@ class DedicatedThread:
             self._thread = None
 
     async def _watch(self, thread: SerialThread) -> None:
-        """Deliver the results that the thread holds back, until it begins its last call."""
+        """Deliver finished results periodically, until the thread starts its last queued call.
+
+        The thread postpones delivery while more calls follow, so a slow call would otherwise delay
+        the results of earlier calls.
+        """
         while thread.is_busy and not thread.runs_last_call:
             await trio.sleep(MAX_QUEUE_DELAY)
             thread.deliver()

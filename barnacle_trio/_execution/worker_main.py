@@ -154,10 +154,11 @@ class _ForwardingHandler(SocketHandler):
 
 
 class _ImportReporter:
-    """An import hook that tells the parent process which module this worker is importing.
+    """An import hook that reports to the parent process which module this worker is importing.
 
-    If the process is killed meanwhile, later processes import that module before their first call.
-    Otherwise, a function could never use a module whose import takes longer than its callers wait.
+    If the worker is killed during the import, later workers import that module before their first
+    call. Otherwise, an import that takes longer than the callers' timeout would be killed every
+    time.
     """
 
     def __init__(self, handler: logging.Handler) -> None:
@@ -215,12 +216,16 @@ _journal: list[SeriesJournal] = []  # Holds at most one element.
 
 
 def open_journal(path: str) -> None:
-    """Prepare this process for a series of several calls."""
+    """Open the file in which this worker records results for its parent; see `SeriesJournal`."""
     _journal[:] = [SeriesJournal(path)]
 
 
 def call_series(function: Callable[..., Any], calls: Sequence[Sequence[Any]]) -> SeriesReply:
-    """Make calls until the series is stopped. The results before the last go to the journal."""
+    """Call ``function`` with each argument list in ``calls``, unless the parent stops the series.
+
+    Return the last result, the number of calls that ran, and their total time in seconds. Earlier
+    results reach the parent through the journal file.
+    """
     for journal in _journal:
         journal.begin()
 
@@ -233,7 +238,7 @@ def call_series(function: Callable[..., Any], calls: Sequence[Sequence[Any]]) ->
 
 
 def _record(result: Any) -> bool:
-    """Add a result to the journal, and return whether the next call may start."""
+    """Write a result to the parent's journal file, and return whether to run the next call."""
     try:
         # There is no journal if this process has replaced one that died.
         return bool(_journal) and _journal[0].append(dumps(result))
@@ -242,12 +247,12 @@ def _record(result: Any) -> bool:
 
 
 def identity(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Unpickle a function that was passed to `in_process`."""
+    """Return ``function``. `InProcess.__reduce__` uses this to unpickle as the wrapped function."""
     return function
 
 
 def import_decorated(module: str, name: str) -> Any:
-    """Unpickle a function that was decorated with `in_process`."""
+    """Import a function that is decorated with `in_process`, and return it undecorated."""
     return attrgetter(name)(import_module(module)).function
 
 
