@@ -217,7 +217,8 @@ class RandomPlanner:
         only = "f" if holds_lock else None
         nested = tuple(self.make_call(depth + 1, only) for _ in range(rng.randint(1, 2)))
         work = replace(work, nested=nested, holds_lock=holds_lock, count=min(work.count, 3))
-        if depth or rng.random() < 0.5:
+        if depth or rng.random() < 0.5 or (plan.batch and work.function == "g"):
             return action, work
-        # Calls that wait for the pool can fill all slots. Only a timeout ends that deadlock.
+        # Calls that wait for the pool can fill all slots. Only a timeout ends that deadlock, and
+        # that of one call does not end a batch.
         return action, replace(work, uses_pool=True, timeout=min(work.timeout, 15))
