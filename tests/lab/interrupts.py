@@ -52,7 +52,9 @@ async def interrupt(role, loop, delay):
         async with run_program(*command, BARNACLE_COOKIE=COOKIE) as program:
             await program.line("ready")
             if role == "worker":
-                for function in (*busy_program.CALLED, *busy_program.STREAMED):
+                for function in busy_program.USED:  # The first calls have to find the worker.
+                    await busy_program.use(peer, function)
+                for function in busy_program.USED:
                     nursery.start_soon(use_until_lost, peer, function)
             await trio.sleep(delay)
             outcome = await end(program)
@@ -62,7 +64,7 @@ async def interrupt(role, loop, delay):
 
 async def use_until_lost(node, function):
     with suppress(BarnacleError):
-        await busy_program.use(node, function)
+        await busy_program.keep_using(node, function)
 
 
 async def end(program):

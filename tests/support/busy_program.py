@@ -1,6 +1,7 @@
 """A worker or a caller that is busy with every kind of remote function, until Ctrl-C.
 
-``python -m tests.support.busy_program ROLE LOOP NAME PEER`` prints "ready" once it is connected.
+``python -m tests.support.busy_program ROLE LOOP NAME PEER`` prints "ready" once it is connected,
+and if it is a caller, has used each function.
 """
 
 import asyncio
@@ -28,14 +29,14 @@ async def sleep(seconds):
 
 @remote
 async def computes(number: int) -> int:
-    compute(0.0002)
+    compute(0.0005)
     return number
 
 
 @remote
 async def waits(number: int) -> int:
     await sleep(0.001)
-    compute(0.0002)
+    compute(0.0005)
     return number
 
 
@@ -67,49 +68,54 @@ def plain_items(count: int) -> Iterator[int]:
 
 CALLED = (computes, waits, in_thread, nests, batched)
 STREAMED = (async_items, plain_items)
+USED = (*CALLED, *STREAMED)
 SERVED = (*CALLED[:-1], batched.implement(lambda number: number, batch=8), *STREAMED)
 COUNT = 20  # Of the arguments of `run_many`, and of the items of a stream.
 
 
 async def use(node, function):
-    """Call a function in every way, for ever."""
+    """Call a function in every way."""
+    if function in STREAMED:
+        async with node.stream(function, COUNT) as items:
+            assert [item async for item in items] == list(range(COUNT))
+    else:
+        assert await node.run(function, 1) == 1
+        async with node.run_many(function, range(COUNT)) as results:
+            assert len([result async for result in results]) == COUNT
+
+
+async def keep_using(node, function):
     while True:
-        if function in STREAMED:
-            async with node.stream(function, COUNT) as items:
-                assert [item async for item in items] == list(range(COUNT))
-        else:
-            assert await node.run(function, 1) == 1
-            async with node.run_many(function, range(COUNT)) as results:
-                assert len([result async for result in results]) == COUNT
+        await use(node, function)
 
 
-def jobs_of(role, node):
+async def start(role, node, peer, start_soon):
+    await node.connect(peer)
     if role == "worker":
-        return [(node.serve, *SERVED)]
-    return [(use, node, function) for function in (*CALLED, *STREAMED)]
+        start_soon(node.serve, *SERVED)
+    else:
+        for function in USED:
+            await use(node, function)
+        for function in USED:
+            start_soon(keep_using, node, function)
+    print("ready", flush=True)
 
 
 async def on_trio(role, name, peer):
     async with barnacle_trio.open_node(name) as node, trio.open_nursery() as nursery:
-        await node.connect(peer)
-        for job in jobs_of(role, node):
-            nursery.start_soon(*job)
-        print("ready", flush=True)
+        await start(role, node, peer, nursery.start_soon)
 
 
 async def on_asyncio(role, name, peer):
     async with aio.open_node(name) as node, asyncio.TaskGroup() as tasks:
-        await node.connect(peer)
-        for function, *args in jobs_of(role, node):
-            tasks.create_task(function(*args))
-        print("ready", flush=True)
+        await start(role, node, peer, lambda function, *args: tasks.create_task(function(*args)))
 
 
 def call_blocking(peer):
     with blocking.Client(barnacle_trio.epmd([peer])) as client:
-        client.run(computes, 1)
-        print("ready", flush=True)
-        for function in cycle((*CALLED, *STREAMED)):
+        for index, function in enumerate(cycle(USED)):
+            if index == len(USED):
+                print("ready", flush=True)
             if function in STREAMED:
                 with client.stream(function, COUNT) as items:
                     assert list(items) == list(range(COUNT))
