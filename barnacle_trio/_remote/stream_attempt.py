@@ -109,6 +109,7 @@ class StreamAttempt:
         if self.reader is not None:
             self.reader.close()
         self._job_scope.cancel("the stream was closed")
+        self._error = None  # Once raised, it forms a cycle with this object.
         self._settle()
 
     def _settle(self) -> None:
