@@ -82,7 +82,7 @@ class Endpoint:
         self._sleeper = trio.lowlevel.ParkingLot()
         self._timer = trio.CancelScope()
         self._deadline = math.inf
-        self.inbox.add_waiter(self._on_end, None)  # It gets no messages, only the final error.
+        self.inbox.add_waiter(self._on_end, None)  # Called only with the error that ends the inbox.
 
     async def run(self, step: Callable[[], object]) -> NoReturn:
         """Call ``step`` whenever a message arrives, `wake` is called or the deadline passes.
@@ -107,14 +107,14 @@ class Endpoint:
                         await self._sleeper.park()
 
     def wake(self) -> None:
-        """Have the ``step`` callback of `run` called again soon."""
+        """Make `run` call its ``step`` callback again soon."""
         if not self._is_woken:
             self._is_woken = True
             if self._sleeper and not self._soon.try_call(self._step_without_task):
                 self._sleeper.unpark()
 
     def _step_if_woken(self, step: Callable[[], object]) -> None:
-        """Call ``step`` on behalf of the task in `run`, which goes on sleeping."""
+        """Call ``step`` if `wake` has asked for it, without waking the task that is in `run`."""
         if not self._is_woken or not self._sleeper:  # The task has woken up for another reason.
             return
 
@@ -133,7 +133,7 @@ class Endpoint:
             self._timer.deadline = deadline
 
     def close(self, reason: Any) -> None:
-        """End the process. Its unsent messages join their connections' queues, before its exit."""
+        """End the process with ``reason``. Its unsent messages go out before its exit signal."""
         for ref in list(self._monitors):
             self.demonitor(ref)
         for sender in self._senders:
@@ -186,7 +186,7 @@ class Endpoint:
         return bool(self._unsent) and self._signals.get(NodeName(node)) in self._unsent
 
     def send(self, pid: Pid, node: NodeName, body: tuple[Any, ...]) -> None:
-        """Send a command or an event of the job protocol."""
+        """Send ``body`` to a submitter or a worker, wrapped as a message of the job protocol."""
         self.send_signal(node, control.Send(self.pid, pid, envelope(self.pid, body)))
 
     def send_signal(self, node: NodeName, message: control.Message) -> None:

@@ -25,13 +25,17 @@ from .function import CallOptions, Definition, definition_of, options_of
 from .propagation import add_context
 from .tracing import CallSpan, end_span, record_worker, start_client_span
 
-# A call counts as urgent as if its timeout were shorter by this fraction. The margin absorbs the
-# variation of run times and of the network.
+# A call's deadline is this fraction of its timeout before the timeout expires. The margin absorbs
+# the variation of run times and of the network.
 TIMEOUT_MARGIN = 0.1
 
 
 def check_function(function: object, method: str) -> Definition:
-    """Return the definition of a function, if it is of the kind that ``method`` takes."""
+    """Return the definition of a remote function that was passed to the `Node` method ``method``.
+
+    Raises `ConfigurationError` if ``stream`` got a function that does not yield, or if another
+    method got one that does.
+    """
     definition = definition_of(function, method)
     if definition.signature.is_stream == (method == "stream"):
         return definition
@@ -49,13 +53,15 @@ def check_function(function: object, method: str) -> Definition:
 
 
 class Call:
-    """The caller's side of one call or stream: its conversions, its span and its statistics.
+    """The caller's state for one call or stream of a remote function.
 
-    Creating it converts the arguments, which can raise `TypeError`, `ConversionError` or
-    `EncodeError`. Results and exceptions are converted in the context of `begin`. No method needs
-    the event loop, so the blocking client runs all conversions in the caller's thread.
+    It converts the arguments and the result, and records the tracing span and the statistics. The
+    constructor converts the arguments, and can raise `TypeError`, `ConversionError` or
+    `EncodeError`. No method needs the event loop, so the blocking client runs all conversions in
+    the caller's thread.
 
-    Every call must `end`. Its ``with`` block cancels it, if it has not ended otherwise.
+    `end` must be called for every call. Leaving a ``with`` block ends an unfinished call as
+    cancelled.
     """
 
     worker: str | None = None  # The node to which the call was last sent.
@@ -85,7 +91,7 @@ class Call:
         add_context(self.request)
 
     def encode_request(self) -> None:
-        """Encode the request, which may share memory with arguments that the caller changes."""
+        """Encode the arguments now, so that later changes to them do not affect what is sent."""
         limits = self.caller.limits
         try:
             self.request = {key: pre_encode(term, limits) for key, term in self.request.items()}
@@ -94,17 +100,17 @@ class Call:
             raise
 
     def begin(self) -> None:
-        """Start the span, and keep the current context for the conversion of results."""
+        """Start the tracing span, and save the context variables in which results are converted."""
         self._context = copy_context()
         self._span = start_client_span(self.definition.name, self.request)
 
     def create_job(self) -> CallJob:
-        """Begin a single call, and return its job, which has yet to be started."""
+        """Call `begin`, and return a `CallJob` that sends this call once it is started."""
         self.begin()
         return CallJob(self.caller, self.definition, self.options, self.request, self)
 
     def result(self, job: Job) -> Any:
-        """End the call with its finished job. Return the result, or raise the exception."""
+        """End the call, and return the converted result of ``job``, or raise its exception."""
         self.worker = job.node or self.worker
         try:
             result = self.load(take_result(job))
@@ -113,29 +119,36 @@ class Call:
         else:
             self.end()
             return result
-        raise errors.pop()  # In a variable, it would form a cycle with its traceback.
+        raise errors.pop()  # An error in a local variable would form a cycle with its traceback.
 
     def load(self, term: Any) -> Any:
-        """Convert the result, or an item of a stream. Pass any exception to `fail`."""
+        """Convert a result or a stream item from its Erlang term to a Python value.
+
+        If this raises, the caller must pass the exception to `fail`.
+        """
         # Several threads can read one stream, but only one at a time can enter a context.
         return self._context.copy().run(self.definition.signature.load_result, term)
 
     def fail(self, error: Exception) -> Exception:
-        """End the call with an error. Return the exception for the caller."""
+        """End the call as failed, and return the exception that the user's code should get.
+
+        That can differ from ``error``: an exception that is listed in ``raises`` is rebuilt, and
+        other errors may get a more helpful message.
+        """
         if isinstance(error, RemoteError):
             rebuild = self.definition.exceptions.rebuild
             error = self._context.copy().run(rebuild, error.with_traceback(None))
         elif isinstance(error, ConversionError):
             error = self.caller.directory.versions.explain(error, self.definition, self.worker)
         elif isinstance(error, Overloaded):
-            self.worker = None  # Any worker that had the call has given it back.
+            self.worker = None  # If a worker had the call, it has returned it unstarted.
         else:
             self._explain(error)
         self.end(error)
         return error
 
     def end(self, error: Exception | None = None, *, is_cancelled: bool = False) -> None:
-        """End the span and count the outcome, unless the call has ended before."""
+        """End the tracing span, and count the outcome. Does nothing if already ended."""
         with self.caller.outcomes_lock:
             if self._has_ended:
                 return
@@ -160,7 +173,7 @@ class Call:
         self.cancel()
 
     def _explain(self, error: Exception) -> None:
-        """Add the function to an error that says that the request cannot be sent."""
+        """If ``error`` says that the request cannot be sent, add the function's name to it."""
         prefix = f"cannot call {self.definition.label}(): "
         if isinstance(error, ProcessDown) and error._message is not None:
             error._message = prefix + error._message
@@ -176,9 +189,10 @@ class Call:
 
 
 class CallJob:
-    """Runs the job for a converted request, and enforces the options of the call.
+    """Sends the request of one call to a worker, as a job, and waits for the result.
 
-    The methods must be called in the node's event loop, but only `wait` needs a task.
+    It enforces the call's ``node``, ``timeout`` and ``start_timeout``. All methods must be called
+    in the node's event loop, but only `wait` needs to be called from a task.
     """
 
     _on_done: Callable[[Job], object] | None = None  # Set while the job is unfinished.
@@ -204,9 +218,10 @@ class CallJob:
 
     @trio.lowlevel.enable_ki_protection
     def start(self, on_done: Callable[[Job], object]) -> None:
-        """Submit the job. ``on_done`` gets every result or error, perhaps before this returns.
+        """Submit the job, and call ``on_done`` once it has succeeded or failed.
 
-        ``on_done`` must not raise, or start or cancel a call.
+        ``on_done`` may be called before this method returns. It must not raise, and must not start
+        or cancel a call.
         """
         self._on_done = on_done
         self._started_at = trio.current_time()
@@ -228,7 +243,10 @@ class CallJob:
         self._release()
 
     async def wait(self) -> Job:
-        """Start the job, and wait for it in Trio. A calling function frees its slot meanwhile."""
+        """Submit the job, and return it when it has finished. If cancelled, cancel the job.
+
+        If the current task belongs to another job, that job gives up its slot during the wait.
+        """
         is_done = trio.Event()
         results: list[Job] = []
 
@@ -269,7 +287,7 @@ class CallJob:
         job.deadline = self._started_at + options.timeout * (1 - TIMEOUT_MARGIN)
         if options.start_timeout < options.timeout:
             self._add_timer(options.start_timeout, self._shed)
-        # The timeout of a stream is its reader's business, because it outlasts the job.
+        # The reader of a stream enforces the timeout itself, because reading can outlast the job.
         if options.timeout < math.inf and not self._definition.signature.is_stream:
             self._add_timer(options.timeout, self._time_out)
         submitter.submit(job)

@@ -28,7 +28,7 @@ MAX_REDIAL_DELAY = 0.5
 
 
 class CallRoute:
-    """The submitters for the calls to one node, or to any node."""
+    """Holds the submitters for all calls that have the same ``node`` option, which may be None."""
 
     def __init__(self, caller: Caller, node: NodeName | None) -> None:
         self._caller = caller
@@ -54,7 +54,10 @@ class CallRoute:
         self.release()
 
     def submitter(self, definition: Definition) -> Submitter:
-        """Return the submitter through which the current task calls a function."""
+        """Return the submitter for a function's calls from the current task. Create it if needed.
+
+        There is one for each version of the function and each nesting level.
+        """
         host = self._caller.host
         host.check_open()
 
@@ -86,7 +89,7 @@ class CallRoute:
         return submitter
 
     def start_redialling(self, node: NodeName) -> None:
-        """Connect to the route's node again whenever calls wait for it, until that succeeds."""
+        """Start a task that reconnects to ``node`` while calls are waiting for that node."""
         host = self._caller.host
         if not self._is_redialling and not host.processes.left:
             self._is_redialling = True
@@ -125,19 +128,23 @@ class Caller:
         self.host = host
         self.limits = host.processes.signals.limits
         self.statistics = statistics
-        # The threads of blocking clients count their own calls. A finalizer can end one, too.
+        # Blocking clients end calls in their own threads. The lock is reentrant, because a
+        # finalizer can end a call too.
         self.outcomes_lock = threading.RLock()
         self.directory = Directory(host.groups, self.is_connected)
         self._routes: dict[NodeName | None, CallRoute] = {}
 
     def route(self, node: NodeName | None) -> CallRoute:
-        """Return the route to a node, or to any node if ``node`` is None."""
+        """Return the `CallRoute` for calls with this ``node`` option. Create it if needed."""
         if node not in self._routes:
             self._routes[node] = CallRoute(self, node)
         return self._routes[node]
 
     def release_route(self, node: NodeName) -> None:
-        """If a node is gone, perhaps for good, close its route, or dial it if that is in use."""
+        """Close the route to ``node`` if the node is disconnected and no call uses the route.
+
+        If calls still use it, start reconnecting instead. If the node is connected, do nothing.
+        """
         route = self._routes.get(node)
         if route is None or self.is_connected(node):
             return
@@ -148,21 +155,25 @@ class Caller:
             self._routes.pop(node).close()
 
     def is_connected(self, node: str | None) -> bool:
-        """Return whether a call with the option ``node`` needs no new connection."""
+        """Return whether ``node`` is a connected peer, this node, or None (meaning any node)."""
         return node is None or node in self.host.peers or node == self.host.name
 
     def has_worker(self, function: Any) -> bool:
-        """Return whether a call needs no further node: it dials its own, or one serves it."""
+        """Return whether a call of ``function`` can proceed without discovering more nodes.
+
+        That is so if the call has a ``node`` option, if a connected node serves the function, or if
+        a worker is still running an earlier call of it.
+        """
         if options_of(function).node is not None:
             return True
 
         definition = definition_of(function, "run")
-        # A worker that drains has left its group, but finishes its calls.
+        # A stream server that drains has left its group, but finishes its streams.
         is_running = self.host.processes.jobs[_job_name(definition), "submitted"] > 0
         return is_running or bool(self.directory.servers(group_of(definition), None))
 
     async def connect(self, definition: Definition, options: CallOptions) -> None:
-        """Connect to the node to which calls are restricted, within their timeouts."""
+        """Connect to ``options.node``. Raise the call's timeout error if that takes too long."""
         with trio.move_on_after(min(options.timeout, options.start_timeout)):
             await self.host.connect_peer(options.node or self.host.name)
             return

@@ -32,7 +32,7 @@ class NotServedError(ProcessDown):
 
 
 def group_of(definition: Definition) -> Any:
-    """Return the ``pg`` group of the processes that serve a function."""
+    """Return the name of the process group (Erlang's ``pg``) that a function's workers join."""
     name = definition.wire_name
     return stream_group(name) if definition.signature.is_stream else plain_group(name)
 
@@ -47,12 +47,16 @@ class Directory:
         self._log = RateLimitedLogger(logger)
 
     def servers(self, group: Any, node: str | None) -> list[Pid]:
-        """Return the members of a group: on ``node``, or on all nodes if that is None."""
+        """Return the members of a process group: only those on ``node``, unless that is None."""
         members = self._groups.scope(SCOPE).counts(group)
         return [pid for pid in members if node is None or pid.node.name == node]
 
     def report_missing(self, definition: Definition, node: str | None) -> NotServedError | None:
-        """Handle a call that has had no worker for some seconds. Return its error, if it fails."""
+        """Handle calls that have waited for some seconds because no worker serves their function.
+
+        If the calls are restricted to ``node``, return the error with which they fail. Otherwise,
+        log a warning and return None, so that they keep waiting.
+        """
         problem = self.describe_missing(definition, node)
         if node is not None:
             return NotServedError(NOPROC, f"cannot call {definition.label}(): {problem}")

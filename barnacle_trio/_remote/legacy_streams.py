@@ -19,9 +19,11 @@ LOAD_MAX_AGE = 0.02  # Seconds for which the streams of a burst share one poll o
 
 
 class LegacyStreamServers:
-    """Presents the legacy servers of a function to a `Submitter` as workers without a queue.
+    """Lets a `Submitter` assign streams to servers of older releases, which accept no jobs.
 
-    The result of a job that such a worker takes is the server at which to open the stream.
+    To the submitter, each such server looks like a worker that only answers gen_server calls. The
+    job runs nothing. Its result is the pid of the server at which the reader should open the
+    stream.
     """
 
     def __init__(self, host: Host, definition: Definition, node: str | None) -> None:
@@ -36,7 +38,10 @@ class LegacyStreamServers:
         self._poll_lock = trio.Lock()
 
     async def call(self, _server: Pid, _request: Any) -> Any:
-        """Reply to a job with ``{ok, Server}``, or with ``{error, busy}`` to leave it queued."""
+        """Choose the least busy legacy server for a stream, and return ``{ok, Server}``.
+
+        If none seems to have a free slot, return ``{error, busy}``, so that the job stays queued.
+        """
         async with self._poll_lock:
             if trio.current_time() >= self._loads_expire_at:
                 members = self._scope.counts(self.group)

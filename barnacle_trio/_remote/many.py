@@ -33,7 +33,10 @@ def open_calls(
     arguments: Arguments,
     feeder_class: Callable[[Caller, Any, CallRoute], CallFeeder] | None = None,
 ) -> AbstractAsyncContextManager[JobResults]:
-    """Check the function, and return the block in which it is called for each argument."""
+    """Return the context manager of `Node.run_many`, which calls ``function`` for each argument.
+
+    This raises immediately if the function cannot be called with a single argument.
+    """
     caller.host.check_open()
     check_function(function, "run_many").signature.check_binding([None], {})
     return Block(_open_calls(caller, function, arguments, feeder_class or CallFeeder))
@@ -70,7 +73,7 @@ class CallFeeder(Feeder):
         self._caller = caller
         self._function = function
         self._may_go_ahead = options.timeout >= MIN_TIMEOUT_TO_SEND_AHEAD
-        self._calls: dict[PendingJob, Call] = {}  # Those that have not ended.
+        self._calls: dict[PendingJob, Call] = {}  # The calls that have not ended.
         self._not_served: NotServedError | None = None
         self._timeouts: BlockTimeouts | None = None
         if min(options.timeout, options.start_timeout) < math.inf:
@@ -83,7 +86,7 @@ class CallFeeder(Feeder):
             await super().run(arguments)
 
     def close(self) -> None:
-        """End the calls that remain at the end of the block."""
+        """Count the unfinished calls as cancelled. This is called when the block is left."""
         for call in self._calls.copy().values():
             call.cancel()
 
@@ -130,7 +133,7 @@ class CallFeeder(Feeder):
         self._finish(job, self._end_call(job, result), size)
 
     def _end_call(self, job: PendingJob, result: Job) -> Job:
-        """Return the converted result of a finished call."""
+        """End a call, and return a `Job` with its converted result or its exception."""
         try:
             return Job(job.argument, self._calls.pop(job).result(result), None, result.node)
         except Exception as error:

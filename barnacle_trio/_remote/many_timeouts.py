@@ -15,10 +15,10 @@ from .function import CallOptions, Definition
 
 
 class BlockTimeouts:
-    """The clocks of a block's unfinished calls.
+    """Fails the calls of one `Node.run_many` block that exceed their timeouts.
 
-    Arguments are read ahead. The time for which a call waits behind other calls of the block does
-    not count against its timeouts, or reading ahead would make calls fail.
+    The block creates calls before workers are free for them. So the time that a call spends behind
+    other calls of the same block does not count, or long inputs would always time out.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class BlockTimeouts:
         self._last_result_at = -math.inf  # When a worker last finished a call.
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Start the tasks that fail overdue calls."""
+        """Start the tasks that enforce ``timeout`` and ``start_timeout``."""
         if self._options.timeout < math.inf:
             nursery.start_soon(self._time_out_calls)
         if self._options.start_timeout < math.inf:
@@ -59,7 +59,10 @@ class BlockTimeouts:
             self._last_progress = now
 
     def _restart_if_held_up(self, job: PendingJob, now: float) -> bool:
-        """Restart the clock of a waiting call if other calls of the block have run meanwhile."""
+        """Restart a waiting call's timeout if other calls of the block have run since it began.
+
+        Return whether the timeout was restarted.
+        """
         if self._last_progress < self._started_at[job] or job.is_retry:
             return False
 

@@ -25,14 +25,15 @@ RETRY_DELAY = 0.05  # Seconds between two attempts.
 def open_stream(
     caller: Caller, function: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Block[RemoteStream]:
-    """Check the function and its arguments, and return the block that reads its items."""
+    """Check and convert the arguments, and return the context manager of `Node.stream`."""
     return Block(RemoteStream(Call(caller, "stream", function, args, kwargs)))
 
 
 class RemoteStream:
-    """An async iterator over the converted items of a remote generator, and its context manager.
+    """An async iterator over the items of a remote generator. It is its own context manager.
 
-    Readers outside Trio get the terms from `read_ahead`, and convert each when it is needed.
+    Readers in asyncio or in other threads do not iterate over it. They fetch unconverted items with
+    `read_ahead`, and convert each one with `load` when the user asks for it.
     """
 
     def __init__(self, call: Call) -> None:
@@ -73,7 +74,10 @@ class RemoteStream:
         raise errors.pop()
 
     async def start(self) -> None:
-        """Queue the stream, and wait for a worker; see `StreamAttempt.wait_for_worker`."""
+        """Submit the stream's job, and wait until some worker serves the function.
+
+        With a ``start_timeout``, also wait until the stream has a slot there.
+        """
         call = self._call
         self._deadline = trio.current_time() + call.options.timeout
         self._start_deadline = trio.current_time() + call.options.start_timeout
@@ -83,9 +87,10 @@ class RemoteStream:
         await attempt.wait_for_worker()
 
     async def read_ahead(self) -> list[Any]:
-        """Wait for the term of an item, and return it and those that have arrived with it.
+        """Wait for the next item, and return all items that have arrived, as Erlang terms.
 
-        At the end of the stream, this raises `StopAsyncIteration` or an error; see `end`.
+        At the end of the stream, this raises `StopAsyncIteration` or the stream's error. The reader
+        must pass either to `end`.
         """
         terms = [await self._receive()]
         if self._attempt is not None and self._attempt.reader is not None:
@@ -93,7 +98,7 @@ class RemoteStream:
         return terms
 
     def load(self, term: Any) -> Any:
-        """Return the item for a term. If it cannot be converted, the stream ends."""
+        """Convert an item from its Erlang term. If that fails, close the stream and raise."""
         if self._is_closed:
             raise self._closed_error()
         try:
@@ -103,7 +108,10 @@ class RemoteStream:
         raise errors.pop()
 
     def end(self, error: Exception) -> Exception:
-        """End the stream and its call after a failed read. Return the exception for the reader."""
+        """Close the stream after a read raised ``error``, and return the exception for the user.
+
+        `StopAsyncIteration` counts as a successful end.
+        """
         self.close()
         if isinstance(error, StopAsyncIteration):
             self._call.end()
@@ -149,7 +157,7 @@ class RemoteStream:
                     )
                 raise
             except NotServedError as error:
-                raise self._last_loss or error from None  # After a loss, it may have run.
+                raise self._last_loss or error from None  # A lost attempt may have run.
             except ProcessDown as error:
                 is_refusal = attempt.is_refusal(error)
                 if self._has_items or not (is_refusal or self._retries_left):
@@ -176,7 +184,7 @@ class RemoteStream:
         return attempt
 
     def _remaining_options(self) -> CallOptions:
-        """Return the options for a further attempt, with the time that is left."""
+        """Return the options for a retry, with the elapsed time deducted from the timeouts."""
         now = trio.current_time()
         # `Overloaded` promises that the generator has not run, which is unknown after a loss.
         start_timeout = inf if self._last_loss else max(self._start_deadline - now, 0)
@@ -192,7 +200,7 @@ class RemoteStream:
     def _closed_error(self) -> Exception:
         if not self._is_abandoned:
             return StopAsyncIteration()
-        # A silent end would pass for a complete stream.
+        # Without an error, the reader would think that it has received all items.
         return trio.ClosedResourceError(
             f"the stream of {self._call.definition.label}() is closed: "
             "read its items inside the `async with` block"

@@ -26,10 +26,10 @@ from .protocol import READER
 
 
 class StreamAttempt:
-    """One attempt to run a remote generator. It starts the generator at most once.
+    """One attempt to start a remote generator, by submitting a job. A retry needs a new attempt.
 
-    A background task waits for the job, so the generator starts even if nobody reads yet, and a
-    call that reads the stream keeps its own slot.
+    A background task waits for the job. So the generator starts even if nobody is reading yet, and
+    if the reader is itself a job, it does not give up its slot.
     """
 
     def __init__(self, call: Call, options: CallOptions) -> None:
@@ -57,7 +57,7 @@ class StreamAttempt:
         self._inbox.add_waiter(self._on_started, self._is_start)
 
     async def submit(self, deadline: float) -> None:
-        """Queue the job, which is cancelled at ``deadline``; see `time_out`."""
+        """Submit the job. At ``deadline``, it is cancelled and the stream fails with a timeout."""
         self._job_scope.deadline = deadline
         with trio.CancelScope(shield=True):  # A cancelled read must not cancel the job.
             await self._host.nursery.start(self._run_job, name=f"stream {self._definition.name}")
@@ -77,19 +77,19 @@ class StreamAttempt:
                 while not self._caller.directory.servers(group, self._options.node):
                     await anext(changes)
 
-        # What a worker has done to the stream is left to the first read, which may try again.
+        # Errors from a worker are left to the first read, which may retry.
         if self._error is not None and type(self._error) not in (ProcessDown, RemoteError):
             raise self._error
 
     async def wait_for_reader(self) -> StreamReader:
-        """Wait until a server has the stream. Raise the error of the job, if it fails before."""
+        """Wait until the stream has started, and return its reader, or raise the job's error."""
         await self._is_settled.wait()
         if self.reader is None:
             raise self._error or trio.ClosedResourceError("the stream was closed")
         return self.reader
 
     def is_refusal(self, error: ProcessDown) -> bool:
-        """Return whether an error of this attempt means that the generator has not started."""
+        """Return whether ``error`` proves that the generator never started, so a retry is safe."""
         return error.reason in self._refusals
 
     def time_out(self) -> None:
@@ -104,7 +104,7 @@ class StreamAttempt:
             self._settle()
 
     def close(self) -> None:
-        """Withdraw the job, or stop the generator."""
+        """Cancel the job if it is still waiting, or stop the generator if it has started."""
         self._resources.close()
         if self.reader is not None:
             self.reader.close()
@@ -164,7 +164,11 @@ class StreamAttempt:
         self._settle()
 
     async def _handle_unstarted(self, job: Job) -> None:
-        """Handle a job that has ended without starting the generator."""
+        """Handle a job that finished without starting the generator.
+
+        If its result is the pid of a server of an older release, open the stream there. Otherwise,
+        raise the error that the result stands for.
+        """
         match job.result:
             case Pid() as server if self._caller.is_connected(server.node.name):
                 await self._open_legacy(server)
@@ -177,7 +181,7 @@ class StreamAttempt:
                 raise RemoteError(ERROR.name, (Atom("bad_return_value"), other), node=job.node)
 
     async def _open_legacy(self, server: Pid) -> None:
-        """Open the stream at a server that `LegacyStreamServers` has chosen."""
+        """Open the stream directly at a server of an older release, which accepts no jobs."""
         self._refusals = (DRAINING, NOPROC)
         reader = self._host.create_stream_reader(self._mailbox, server)
         try:

@@ -22,7 +22,7 @@ MAX_LISTED_VERSIONS = 3
 
 
 class Versions:
-    """The declarations that this node has received, by the name of their function."""
+    """The declaration (module and signature) that each worker has sent for each function."""
 
     def __init__(self, groups: Groups) -> None:
         self._groups = groups
@@ -30,7 +30,7 @@ class Versions:
         self._warned: set[str] = set()
 
     def record(self, definition: Definition, worker: Pid, declaration: Declaration) -> None:
-        """Store a worker's declaration. Warn once if workers have different functions."""
+        """Store a worker's declaration. Warn once if workers seem to serve unrelated functions."""
         declared = self._declared.get(definition.name, {})
         is_news = declaration != next(reversed(declared.values()), None)
         has_departed_workers = len(declared) >= self._groups.scope(SCOPE).node_count
@@ -52,15 +52,19 @@ class Versions:
             )
 
     def describe_difference(self, definition: Definition, node: str | None) -> str:
-        """Return the end of an error message if ``node``, or any node, has another version."""
+        """Return a suffix for an error message, which lists the workers with another declaration.
+
+        Only ``node`` is considered, unless it is None. The suffix is empty if no worker differs.
+        """
         return _describe_difference(self._of_connected_workers(definition), definition, node)
 
     def explain(
         self, error: ConversionError, definition: Definition, node: str | None
     ) -> Exception:
-        """Return the error for an unreadable result, which says if its worker has another version.
+        """Add the likely cause to the error for a result that could not be converted.
 
-        Any thread may call this.
+        If the worker on ``node`` has another version of the function, return a new error that shows
+        both versions. Otherwise, return ``error``. Any thread may call this.
         """
         declared = self._declared.get(definition.name, {}).copy()
         difference = _describe_difference(declared, definition, node)
@@ -83,7 +87,10 @@ class Versions:
 
 
 class CallerDeclaration:
-    """The `SubmittedDeclaration` of a remote function."""
+    """The caller's version of a remote function, which a `Submitter` compares with each worker's.
+
+    It implements `SubmittedDeclaration`.
+    """
 
     def __init__(self, definition: Definition, versions: Versions) -> None:
         self._definition = definition
