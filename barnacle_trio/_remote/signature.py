@@ -30,7 +30,7 @@ MAX_COMMAND_LINE_BYTES = 2 * 1024 * 1024  # As on Linux.
 
 _ASYNC_ITERATORS = (abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator)
 _ITERATORS = (abc.Iterator, abc.Generator, *_ASYNC_ITERATORS)
-_CALL_OPTIONS = ("node", "timeout", "retries")
+_CALL_OPTIONS = ("node", "timeout", "retries", "start_timeout")
 
 
 class _Slot(NamedTuple):
