@@ -12,7 +12,10 @@ from ._guest import GuestRun
 
 
 async def wait_for_job(guest: GuestRun, job: CallJob) -> Job:
-    """Like `CallJob.wait`, for an asyncio task."""
+    """Start a remote call's job, and wait for it in this asyncio task.
+
+    Return the finished `Job`. If the task is cancelled, the job is cancelled too.
+    """
     if submission_level() is not Level.TOP:
         return await guest.call(job.wait)  # Only a Trio task can wait for the caller's slot.
 

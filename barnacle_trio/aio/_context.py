@@ -121,7 +121,7 @@ class ContextManagerProxy(NeedsAsyncWith, SingleUse):
                 raise self._block_error
 
     def _on_trio_end(self, _future: object = None) -> None:
-        """Cancel the asyncio block if the Trio side ends while the block still needs it."""
+        """Cancel the asyncio ``async with`` block if its Trio context manager has ended early."""
         # If the loop is shut down, the guest run ends although the block was never exited.
         is_expected = self._block_exited or self._guest.is_ending
         if is_expected or not self._entered.done() or self._asyncio_task is None:
@@ -132,7 +132,10 @@ class ContextManagerProxy(NeedsAsyncWith, SingleUse):
             self._asyncio_task.cancel("the Trio task behind this `async with` block has failed")
 
     async def _exit_trio_block(self, *, cancel: bool = False) -> BaseException | None:
-        """Exit or cancel the Trio block, and return the exception that it raised, if any."""
+        """Make the Trio task exit the real context manager, and wait until it has.
+
+        If ``cancel`` is true, the task is cancelled. Return the exception that it raised, or None.
+        """
         self._block_exited = True
         if cancel:
             self._guest.cancel(self._scope)

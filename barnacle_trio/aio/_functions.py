@@ -110,10 +110,10 @@ def _wrap_function(
 def _wrap_generator(
     function: Callable[..., AsyncGenerator[Any, None]], loop: asyncio.AbstractEventLoop
 ) -> Callable[..., AsyncGenerator[Any, None]]:
-    """Return a Trio generator that runs an asyncio generator in one task.
+    """Wrap an asyncio generator function so that Trio can iterate over its items.
 
-    The asyncio generator resumes only when the next item is wanted. If it ran ahead, it could
-    change an item that the consumer is still using.
+    The generator runs in a single asyncio task, and resumes only when the next item is requested.
+    If it ran ahead, it could modify an item that the consumer is still using.
     """
     name = function_name(function)
 

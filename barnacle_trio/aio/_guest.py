@@ -19,9 +19,10 @@ _T = TypeVar("_T")
 
 
 class StatusRelay:
-    """Passes ``started()`` on from a Trio task to the ``task_status`` of an AnyIO task group.
+    """Forwards a Trio task's ``task_status.started()`` call to an AnyIO task group.
 
-    AnyIO requires that call to come from the asyncio task that it has started.
+    The Trio task cannot make the call itself: AnyIO requires it to come from the asyncio task that
+    the group started.
     """
 
     def __init__(self, task_status: Any) -> None:
@@ -32,14 +33,21 @@ class StatusRelay:
         self._value.set_result(value)
 
     async def forward(self, done: asyncio.Future[Any]) -> None:
-        """Wait until the Trio task has started or is ``done``. Tell AnyIO if it has started."""
+        """Wait until the Trio task calls `started`, and forward that call to AnyIO.
+
+        Return without forwarding if ``done``, the future for the task's result, completes first.
+        """
         await asyncio.wait([self._value, done], return_when=asyncio.FIRST_COMPLETED)
         if self._value.done():
             self._task_status.started(self._value.result())
 
 
 class GuestRun:
-    """One asyncio loop's share of the `TrioRun` of its thread."""
+    """Runs Trio functions for the tasks of one asyncio loop, using Trio's guest mode.
+
+    Each asyncio loop has its own `GuestRun` with its own nursery. All loops of a thread share one
+    underlying `TrioRun`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
@@ -177,9 +185,10 @@ def _closed_error() -> Exception:
 async def wait_uncancellable(
     future: asyncio.Future[Any], *, already_cancelled: bool = False
 ) -> None:
-    """Wait for a future, and delay any cancellation until it is done.
+    """Wait until a future is done, even if this task is cancelled meanwhile.
 
-    With ``already_cancelled``, the caller is handling a cancellation, so further ones are dropped.
+    The cancellation is raised afterwards, unless ``already_cancelled`` says that the caller is
+    about to raise one itself.
     """
     cancelled: asyncio.CancelledError | None = None
     while not future.done():

@@ -22,7 +22,10 @@ SignalHandler = Callable[[int, FrameType | None], Any]
 def defer_interrupts(
     loop: asyncio.AbstractEventLoop, number: int, handler: Any
 ) -> Callable[[], None]:
-    """Install a `_DeferringHandler` around ``handler``, and return a function that removes it."""
+    """Wrap the handler of signal ``number``, so that it does not interrupt Trio's internals.
+
+    Return a function that restores ``handler``. See `_DeferringHandler`.
+    """
     if not callable(handler) or current_thread() is not main_thread():
         return lambda: None
 
@@ -84,7 +87,10 @@ class _DeferringHandler:
 
 
 def _is_unsafe_to_interrupt(frame: FrameType | None) -> bool:
-    """Return whether the frame is in asyncio, or has Trio or this library on its stack."""
+    """Return whether raising an exception in ``frame`` could corrupt an event loop's state.
+
+    That is the case in asyncio's own code, and whenever Trio or this library is on the stack.
+    """
     modules = [str(caller.f_globals.get("__name__")) for caller, _line in walk_stack(frame)]
     packages = [module.partition(".")[0] for module in modules if module != "selectors"]
     return packages[:1] == ["asyncio"] or "trio" in packages or "barnacle_trio" in packages

@@ -32,9 +32,9 @@ _thread = _ThreadState()
 
 
 class TrioRun:
-    """The Trio run of a thread. Whichever of its asyncio loops is running executes Trio's steps.
+    """A thread's Trio run in guest mode, driven by whichever asyncio loop is currently running.
 
-    A thread can have only one Trio run, but several loops that take turns. For example,
+    A thread can have only one Trio run, but several asyncio loops that take turns. For example,
     pytest-asyncio pauses the loop of a shared fixture while a test runs in a loop of its own.
     """
 
@@ -64,9 +64,10 @@ class TrioRun:
         main: Callable[[], Awaitable[None]],
         on_detached: OnDetached,
     ) -> TrioRun:
-        """Let a running loop host this thread's run until ``main``, a Trio function, has ended.
+        """Start the Trio function ``main``, and let ``loop`` drive Trio until ``main`` has ended.
 
-        The run starts with its first loop, and ends with its last one.
+        Then ``on_detached`` is called. The thread's Trio run starts when the first loop attaches,
+        and ends when the last one detaches.
         """
         if _thread.run is None:
             _thread.run = TrioRun()
@@ -96,7 +97,11 @@ class TrioRun:
             self._choose_reading_loop()
 
     def _choose_reading_loop(self) -> None:
-        """Choose who reads new connections. With several loops Trio does, as any loop may pause."""
+        """Decide whether asyncio or Trio watches the sockets of new connections; see `host_loop`.
+
+        asyncio does so only if the platform allows it and exactly one loop is attached. With
+        several loops, any of them may be paused.
+        """
         is_possible = LOOP_CAN_READ_SOCKETS and len(self._loops) == 1
         host_loop.set(next(iter(self._loops)) if is_possible else None)
 
@@ -122,7 +127,10 @@ class TrioRun:
                     call_soon(self._run_step, loop)
 
     def _run_step(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Execute Trio's next step, unless another loop has done so. Only one is ever pending."""
+        """Run the callback that Trio has scheduled, unless another asyncio loop has already run it.
+
+        In guest mode, Trio schedules only one callback at a time.
+        """
         self._notified.discard(loop)
         if not self._steps:
             return

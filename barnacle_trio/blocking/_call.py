@@ -14,7 +14,7 @@ from ._reachability import HasWorker, Reachability
 
 
 class BlockingJob:
-    """Starts the job of `Client.run` in the loop, and passes its result to the caller's thread."""
+    """One call of `Client.run`: it runs in the client's event loop while a thread waits for it."""
 
     _reachability: Reachability
 
@@ -25,7 +25,7 @@ class BlockingJob:
         self._results: SimpleQueue[Job] = SimpleQueue()
 
     def wait(self) -> Job:
-        """Like `CallJob.wait`, for a thread. Ctrl-C cancels the job."""
+        """Start the job, block until it has finished, and return it. Ctrl-C cancels the job."""
         try:
             self._loop.call_soon(self._start)
             result = next_message(self._loop, self._results)

@@ -136,10 +136,12 @@ class Client:
                 for job in done:
                     save(job.argument, job.result)
 
-        ``arguments`` is read in the thread that iterates over ``done``, while that waits for a
-        result. So it may block, or be bound to that thread. It is read ahead by what fills the
-        workers' slots and batches twice, and one more for each result, up to 1,000. Leaving the
-        block cancels the unfinished calls. Iterating can raise `ClusterUnreachable`.
+        ``arguments`` is read by the thread that iterates over ``done``, while it waits for a
+        result. So the iterable may block, or be bound to that thread. At first, twice as many
+        arguments are read ahead as it takes to fill all slots and batches of the workers. Each
+        result that you read raises that number by one, up to 1,000.
+
+        Leaving the block cancels the unfinished calls. Iterating can raise `ClusterUnreachable`.
         """
         return SyncBlock(open_many(self._loop, function, arguments))
 
@@ -160,7 +162,7 @@ class Client:
                 for token in items:
                     print(token, end="")
 
-        Leaving the block closes the remote generator. Errors are those of `run`.
+        Leaving the block closes the remote generator. The errors are the same as for `run`.
         """
         return SyncBlock(open_stream(self._loop, function, args, kwargs))
 

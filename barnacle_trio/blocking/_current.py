@@ -58,14 +58,18 @@ def _check_not_in_loop(serving: ServingNode) -> None:
 
 
 class _NodeClient(Client):
-    """A client that borrows a running node."""
+    """The client that `current_client` returns. It uses a running node instead of starting one."""
 
     def __init__(self, serving: ServingNode) -> None:
         self._serving = serving
         self._context = copy_context()
 
     def run(self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Like `Client.run`, but in a task, which waits until the caller has its slot back."""
+        """Like `Client.run`, for a served function that makes a nested call.
+
+        The function gives up its concurrency slot while it waits. Only a Trio task can wait to get
+        the slot back, so the call runs in one.
+        """
         loop = self._loop()
         with loop.run_as_caller(Call, loop.get_caller(), "run", function, args, kwargs) as call:
             return call.result(run_blocking(loop, lambda _session: call.create_job().wait()))
@@ -83,7 +87,10 @@ class _NodeClient(Client):
 
 
 class _NodeLoop:
-    """Runs one operation in the event loop of a node, with the given context variables."""
+    """Lets a thread run one operation in a running node's event loop. It implements `Loop`.
+
+    The operation runs with the context variables in ``context``.
+    """
 
     def __init__(self, serving: ServingNode, context: Context) -> None:
         self._serving = serving
@@ -131,14 +138,18 @@ class _NodeLoop:
             self._serving.token.run_sync_soon(function)
 
     def wait_for_cleanup(self) -> None:
-        """Wait for the cancelled task, which gets the caller's slot back before it ends."""
+        """Block until the operation's task has ended, after it was cancelled.
+
+        The task reacquires the calling function's concurrency slot, without which the function must
+        not continue.
+        """
         if threading.get_ident() != self._serving.thread_id:  # A finalizer can run in any thread.
             while not self.has_ended and not self._is_idle.wait(WAKE_INTERVAL):
                 pass
 
 
 class _AlwaysReachable(Reachability):
-    """A node can call itself, so its calls never fail for want of a connection."""
+    """A `Reachability` that never times out, because a node can always call itself."""
 
     def __init__(self) -> None:
         self._calls = {}

@@ -58,7 +58,10 @@ async def _read_ahead(done: JobResults[Any]) -> list[Job[Any]]:
 
 
 class _UnconvertedJob(Job[Any]):
-    """Stands in for a finished call. Its result is a function that returns the real `Job`."""
+    """A finished call whose result has not been converted to a Python value yet.
+
+    ``result()`` returns the real `Job`, so that the conversion runs in the caller's thread.
+    """
 
     __slots__ = ()
 
@@ -69,10 +72,11 @@ class _Jobs(ItemIterator[Job[Any]]):
 
 
 class _ThreadFeeder(CallFeeder):
-    """Asks the caller's thread for as many arguments as can be submitted.
+    """Submits the calls of `Client.run_many`, and has the caller's thread read their arguments.
 
-    The iterator may block, or work only in that thread, as database cursors do. It may also change
-    an object that it has yielded before, so the thread encodes each argument before the next.
+    The iterator of arguments may block, or work only in that thread, as database cursors do. It may
+    also modify an object that it has already yielded, so the thread encodes each argument before it
+    reads the next.
     """
 
     def __init__(self, operation: Operation, *args: Any) -> None:
@@ -89,9 +93,11 @@ class _ThreadFeeder(CallFeeder):
 
     @property
     def _free_lead(self) -> int:
-        """The number of further arguments that may be taken before another result is read.
+        """How many more arguments may be read ahead before the caller must read another result.
 
-        A script that stops early loses the arguments that were taken, so the lead starts small.
+        The allowance starts at twice the workers' slots, and grows by one for each result that is
+        read. It starts small because a script that stops early loses the arguments that were read
+        ahead.
         """
         return max(2 * self._submitter.slots, 1) + self._read_results - self._open_jobs
 
@@ -151,7 +157,10 @@ class _ThreadFeeder(CallFeeder):
         self._add(None)
 
     def _encode(self, argument: Any) -> tuple[Outcome[Call], int]:
-        """Return the call for an argument, or its error, and the size in bytes."""
+        """Create and encode the call for one argument.
+
+        Return an `Outcome` with the call or the exception, and the encoded size in bytes.
+        """
         try:
             call = self._operation.loop.run_as_caller(super()._create_call, argument)
             call.encode_request()

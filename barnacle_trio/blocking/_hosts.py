@@ -28,7 +28,11 @@ def check_not_finalizing() -> None:
 
 
 def check_host() -> None:
-    """Raise or warn if a client that starts now would not work."""
+    """Check that this process can run a client's background thread.
+
+    Raise `ConfigurationError` under gevent or eventlet. Log a warning for uWSGI settings that break
+    the thread.
+    """
     library = green_thread_library()
     if library is not None:
         raise ConfigurationError(
@@ -54,7 +58,7 @@ def check_host() -> None:
 
 
 def green_thread_library() -> str | None:
-    """Return the library that has taken away the threads or the selector that Trio needs."""
+    """Return "gevent" or "eventlet" if its monkey-patching would break Trio, or else None."""
     has_selector = sys.platform == "win32" or hasattr(select, "epoll") or hasattr(select, "kqueue")
 
     def breaks_trio(is_patched: Callable[[str], bool], thread_module: str) -> bool:

@@ -45,7 +45,10 @@ _fork = threading.local()
 
 
 class LoopThread:
-    """A thread that runs one `Session`. Its methods are for use by other threads."""
+    """The background thread that runs a client's Trio event loop and node.
+
+    Its public methods are called from other threads.
+    """
 
     def __init__(self, open_session: OpenSession) -> None:
         self._open_session = open_session
@@ -80,7 +83,10 @@ class LoopThread:
         self._thread.start()
 
     def check_caller(self) -> None:
-        """Raise `RuntimeError` if the current thread would wait for this loop forever."""
+        """Raise `RuntimeError` if waiting for this loop would block the current thread forever.
+
+        That happens in the loop's own thread, in a forked child, and while Python is exiting.
+        """
         check_not_finalizing()
         if self.is_inherited:
             raise RuntimeError(
@@ -94,7 +100,7 @@ class LoopThread:
             )
 
     def get_caller(self) -> Caller:
-        """Wait until the loop has a node, and return the part of it that makes calls."""
+        """Wait until the client's node has started, and return its `Caller`, which sends calls."""
         self.wait_until_ready()
         if session := self.session:
             return runtime_of(session.node).caller
@@ -103,7 +109,10 @@ class LoopThread:
         raise self.end_error()
 
     def run_as_caller(self, function: Callable[..., T], *args: Any) -> T:
-        """Call a function in this thread, with the variables of the caller for which it acts."""
+        """Call ``function(*args)`` in the current thread, with the caller's context variables.
+
+        Here that is a plain call. The loop of `current_client` has to switch to another context.
+        """
         return function(*args)
 
     def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None:
@@ -121,7 +130,7 @@ class LoopThread:
         self.call_soon(start)
 
     def wait_until_ready(self) -> None:
-        """Wait until the loop has a session, or has ended."""
+        """Block until the client's node has started, or the thread has ended."""
         self.check_caller()
         while not self._is_ready.is_set() and not self.has_ended:
             self._is_ready.wait(WAKE_INTERVAL)
@@ -132,7 +141,8 @@ class LoopThread:
             return
 
         # Waking the loop takes a system call and releases the GIL, so threads share one wakeup. The
-        # main thread takes no part, because a signal handler could stop it halfway and then wait.
+        # main thread always wakes the loop itself: a signal handler could interrupt it between
+        # setting the flag and the wakeup, and then block.
         self._functions.append(function)
         is_main = threading.current_thread() is threading.main_thread()
         if self._is_woken and not is_main:
@@ -148,7 +158,7 @@ class LoopThread:
             raise
 
     def wait_for_cleanup(self) -> None:
-        """Called after an iteration was cancelled. Here, its task can end in the background."""
+        """Do nothing: a standalone client need not wait for a cancelled iteration's task to end."""
 
     def end_error(self) -> Exception:
         """Return the exception for callers whose operation did not finish before the loop ended."""
@@ -160,7 +170,10 @@ class LoopThread:
         self.call_soon(self._scope.cancel)
 
     def pause(self, until: threading.Event) -> None:
-        """Wait until the loop is between two task steps, and block it until an event is set."""
+        """Make the event loop block until ``until`` is set, and wait until it has done so.
+
+        The loop blocks between two task steps. Both waits end after `PAUSE_TIMEOUT`.
+        """
         if self._token is None or self.is_inherited or threading.current_thread() is self._thread:
             return
 
@@ -220,7 +233,10 @@ class LoopThread:
 
 
 class LoopPerProcess:
-    """Starts a `LoopThread` at the first use in each process, and again if that loop has failed."""
+    """Holds a client's `LoopThread`, which starts on first use in each process.
+
+    If the thread has failed, the next use starts a new one.
+    """
 
     def __init__(self, open_session: OpenSession) -> None:
         self.is_closed = False
@@ -232,7 +248,10 @@ class LoopPerProcess:
         self._locks: dict[int, threading.RLock] = {}
 
     def get(self) -> LoopThread:
-        """Return the loop of this process, or raise `trio.ClosedResourceError`."""
+        """Return this process's loop, starting it if needed.
+
+        Raises `trio.ClosedResourceError` after `stop`.
+        """
         pid = os.getpid()
         with self._locks.setdefault(pid, threading.RLock()):
             if self.is_closed:
@@ -270,7 +289,10 @@ def closed_error() -> Exception:
 
 
 def _callers_context() -> Context:
-    """Return a copy of the context variables that a call takes into the loop."""
+    """Return a copy of the current context for a task in the client's loop.
+
+    It omits the variables that belong to another node's event loop, such as the current job.
+    """
     context = copy_context()
     if _NODE_VARIABLES.isdisjoint(context):
         return context
@@ -283,7 +305,10 @@ def _callers_context() -> Context:
 
 
 def _pause_loops_for_fork() -> None:
-    """Keep a child from inheriting a half-imported module, or a lock that a loop holds."""
+    """Pause the event loops of all clients until the fork is done.
+
+    Otherwise, the child could inherit a half-imported module, or a lock that a loop holds.
+    """
     _fork.is_done = threading.Event()
     for loop in tuple(_running_loops):
         loop.pause(until=_fork.is_done)

@@ -23,7 +23,10 @@ ReadAhead: TypeAlias = Callable[[], Awaitable[list[Any]]]
 
 
 class Loop(Protocol):
-    """The event loop in which an operation runs. `LoopThread` describes the methods."""
+    """The interface through which a blocking thread runs tasks in a Trio event loop.
+
+    `LoopThread` implements it, and documents the methods.
+    """
 
     @property
     def has_ended(self) -> bool: ...
@@ -37,19 +40,19 @@ class Loop(Protocol):
 
 
 class _Item(NamedTuple):
-    """The next value of an iteration."""
+    """A message from the event loop to the caller's thread, with one item of an iteration."""
 
     value: Any
 
 
 class _Request(NamedTuple):
-    """The task needs ``function`` to be called in the caller's thread."""
+    """A message from the event loop that asks the caller's thread to call ``function``."""
 
     function: Callable[[], None]
 
 
 class Operation:
-    """A task in a client's loop, and the queue through which it reports to the caller."""
+    """A Trio task that works for a blocking caller, and a queue of messages to that caller."""
 
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
@@ -58,7 +61,7 @@ class Operation:
         self.post = self._messages.put
 
     def start(self, function: Callable[[Session], Awaitable[object]]) -> None:
-        """Start the task. Its last message is the outcome of ``function``."""
+        """Run ``function(session)`` in a new task, and post its `Outcome` as the last message."""
         self.loop.start_task(partial(self._run, function))
 
     def call_in_caller(self, function: Callable[[], None]) -> None:
@@ -70,7 +73,10 @@ class Operation:
         self.loop.call_soon(self._scope.cancel)
 
     def receive(self) -> _Item | Outcome[Any]:
-        """Wait for the next item or the outcome. Ctrl-C cancels the task."""
+        """Block until the task posts an item or its final `Outcome`, and return that message.
+
+        Functions from `call_in_caller` are run meanwhile. Ctrl-C cancels the task.
+        """
         try:
             while isinstance(message := next_message(self.loop, self._messages), _Request):
                 message.function()
@@ -90,7 +96,10 @@ class Operation:
 
 
 def next_message(loop: Loop, messages: SimpleQueue[T]) -> T | Error:
-    """Wait for a message from a loop. Return an error if the loop ends first."""
+    """Block until ``messages`` has a message, and return it.
+
+    If the event loop ends first, return an `outcome.Error` with the reason.
+    """
     while True:
         loop.check_caller()
         has_ended = loop.has_ended
@@ -127,11 +136,12 @@ def iterate_blocking(
     *,
     max_unread: int,
 ) -> Iterator[Iterator[T]]:
-    """Enter an async context manager in the loop, and forward its items to ``iterator``.
+    """Let the current thread iterate over items that a task in the event loop produces.
 
-    The task forwards the items that have arrived as a batch, because a thread switch costs far more
-    than an item. It then waits while more than ``max_unread`` items are unread. Leaving the block
-    cancels the task.
+    The task enters ``block``, which yields a function that reads items, and forwards the items to
+    ``iterator``. It forwards them in batches, because a thread switch costs far more than an item,
+    and pauses while more than ``max_unread`` are unread. Leaving the ``with`` block cancels the
+    task.
     """
     operation = iterator.operation
     unread = _UnreadItems(operation, max_unread)
@@ -164,7 +174,10 @@ def _post_items(operation: Operation, items: list[Any]) -> int:
 
 
 class _UnreadItems:
-    """Counts, in the loop, the items that the caller has yet to read."""
+    """Applies backpressure: counts the items that the caller's thread has not read yet.
+
+    It is used only in the event loop.
+    """
 
     def __init__(self, operation: Operation, limit: int) -> None:
         self._operation = operation
@@ -186,9 +199,10 @@ class _UnreadItems:
 
 
 class ItemIterator(Generic[T]):
-    """The caller's end of an iteration. Subclasses convert the items, in the caller's thread.
+    """A blocking iterator over the items that a task in the event loop forwards.
 
-    This is not a generator, because a generator that Ctrl-C has interrupted looks exhausted.
+    Subclasses convert each item, in the caller's thread. This is not a generator, because a
+    generator that Ctrl-C has interrupted looks exhausted.
     """
 
     def __init__(self, loop: Loop) -> None:
@@ -197,15 +211,15 @@ class ItemIterator(Generic[T]):
         self._abort_reason: str | None = None
 
     def _load(self, value: Any) -> T:
-        """Return the item for a value that the loop has forwarded."""
+        """Convert a value from the event loop to the item that the iterator returns."""
         raise NotImplementedError
 
     def _end(self, error: Exception | None) -> Exception:
-        """Called after the last item, or with an error. Return the exception for the reader."""
+        """Return the exception that ends the iteration. ``error`` is None after a normal end."""
         return StopIteration() if error is None else error
 
     def wait_until_open(self) -> None:
-        """Wait until the task has entered its block, or raise its error."""
+        """Block until the task is ready to produce items. If it fails first, raise its error."""
         if isinstance(message := self.operation.receive(), Error):
             try:
                 raise self._finish(message)

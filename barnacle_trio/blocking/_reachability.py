@@ -30,7 +30,7 @@ FIRST_ROUND_TIMEOUT = 2.0
 MAX_DESCRIBED_PEERS = 10
 
 GiveUp: TypeAlias = Callable[[], object]
-# Returns whether a call has a worker anyway, which the strategy need not list.
+# Returns whether a node serves the call's function. The strategy may not have discovered that node.
 HasWorker: TypeAlias = Callable[[], bool]
 
 
@@ -54,7 +54,11 @@ class Reachability:
         self._had_first_round = False
 
     def watch(self, give_up: GiveUp, has_worker: HasWorker = lambda: False) -> None:
-        """Call ``give_up`` if the client is without nodes for too long before `unwatch`."""
+        """Call ``give_up`` if no node is connected for ``timeout`` seconds, until `unwatch`.
+
+        The timeout restarts instead if ``has_worker()`` is true, which means that a node outside
+        the discovered cluster serves the call.
+        """
         self._calls[give_up] = (trio.current_time(), has_worker)
         if self._call_added:
             self._call_added.unpark_all()
@@ -63,11 +67,15 @@ class Reachability:
         self._calls.pop(give_up, None)
 
     def unreachable_error(self) -> ClusterUnreachable:
-        """Return the error for a call that was given up."""
+        """Return the error for a call that waited too long for a node, with a diagnosis."""
         return ClusterUnreachable(self._explain(f"within {self._timeout:g} s"))
 
     def explain_timeout(self, error: TimeoutError, has_worker: HasWorker) -> Exception:
-        """Return the error for a call that has timed out. It says why, if no node is connected."""
+        """Return the exception to raise for a call whose own timeout has expired.
+
+        If no node is connected, this is a new exception that explains why. Otherwise it is
+        ``error``.
+        """
         if self._barnacle.nodes.value or has_worker():
             return error
 
@@ -78,7 +86,7 @@ class Reachability:
 
     @contextmanager
     def required(self, has_worker: HasWorker = lambda: False) -> Iterator[trio.CancelScope]:
-        """Cancel the block and raise `ClusterUnreachable` if it is without nodes for too long."""
+        """Cancel the block and raise `ClusterUnreachable` if no node is connected for too long."""
         with trio.CancelScope() as scope:
             self.watch(scope.cancel, has_worker)
             try:
@@ -93,7 +101,10 @@ class Reachability:
 
     @contextmanager
     def suspended(self, scope: trio.CancelScope) -> Iterator[None]:
-        """Stop the clock of a `required` block, which is waiting for its caller and not a node."""
+        """Suspend the timeout of the `required` block that yielded ``scope``, and then restart it.
+
+        Use this while waiting for the caller to read items, which needs no connection.
+        """
         entry = self._calls.pop(scope.cancel, None)
         try:
             yield
@@ -112,7 +123,7 @@ class Reachability:
             await self._barnacle.wait_for_nodes(1)
 
     async def wait_for_first_round(self) -> None:
-        """Like `wait_for_connection`, but let the first dials to all other nodes finish too."""
+        """Wait until a node is connected. The first time, also wait briefly for the other nodes."""
         await self.wait_for_connection()
         if not self._had_first_round:
             with trio.move_on_after(FIRST_ROUND_TIMEOUT):
@@ -120,7 +131,7 @@ class Reachability:
             self._had_first_round = True
 
     async def run(self) -> None:
-        """Start and stop the clocks of all calls as the cluster goes and comes back."""
+        """Retry discovery and time out the waiting calls whenever no node is connected."""
         nodes = self._barnacle.nodes
         while True:
             async with trio.open_nursery() as nursery:
@@ -201,7 +212,7 @@ class Reachability:
 
 
 def _lacks_port_mapper(error: Exception | None) -> bool:
-    """Return whether a host was reached, but nothing listens on the port of its port mapper."""
+    """Return whether ``error`` shows that the host is up, but runs no port mapper (EPMD)."""
     causes = list(exception_chain(error))
     is_port_mapper = any(getattr(cause, "no_port_mapper", False) for cause in causes)
     return is_port_mapper and any(isinstance(cause, ConnectionRefusedError) for cause in causes)

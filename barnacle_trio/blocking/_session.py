@@ -1,4 +1,4 @@
-"""Opens what the operations of a client work with. This code runs in the client's thread."""
+"""Opens the node of a blocking client. This code runs in the client's background thread."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Session(NamedTuple):
-    """What the operations of a client work with."""
+    """The running node of a blocking client, and the monitor of its connections."""
 
     node: Node
     reachability: Reachability
