@@ -299,9 +299,10 @@ class Dispatcher:
 
     def _slots_for_backlog(self, now: float) -> int:
         """Count the slots that `Backpressure` may rely on the waiting jobs to keep busy."""
-        if self._min_time_left and self.backlog.latest_deadline < now + self._min_time_left:
-            return 0  # All jobs are about to time out, so the workers need fresher ones.
-        return self.roster.slots
+        slots = self.roster.slots
+        if self._min_time_left and not self.backlog.can_fill(slots, now + self._min_time_left):
+            return 0  # Some slots would go to jobs that are about to time out.
+        return slots
 
     def _answer_grants(self, now: float) -> None:
         for worker, grant in self._grants:

@@ -62,7 +62,8 @@ def summarize(shape: Shape, calls: list[Call], outcomes: dict[int, Outcome]) -> 
 
 def measure(shape: Shape, seed: int) -> tuple[str, list[str]]:
     """Run a shape. Return its figures as a line of text, and the goals that it has missed."""
-    random.seed(seed)
+    random.seed(seed)  # The choice of a worker.
+    trio._core._run._r.seed(seed)  # The order of runnable tasks.
     calls = shape.draw_calls(random.Random(seed))
     outcomes, messages = trio.run(run_on_nodes, shape, calls, clock=MockClock(autojump_threshold=0))
     real = summarize(shape, calls, outcomes)
