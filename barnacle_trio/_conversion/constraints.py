@@ -189,17 +189,15 @@ def _flatten(metadata: Iterable[Any]) -> list[Any]:
 
     ``SkipValidation`` discards all items that precede it.
     """
-    items = []
+    items: list[Any] = []
     for item in metadata:
         names = _class_names(item)
-        if "FieldInfo" in names:
-            items += _flatten(item.metadata)
-        elif "GroupedMetadata" in names:
-            items += _flatten(item)
-        elif "SkipValidation" in names:
+        if "SkipValidation" in names:
             items.clear()
-        else:
+        elif not names & {"FieldInfo", "GroupedMetadata"}:
             items.append(item)
+        elif not isinstance(item, type):  # The class of a group has no members.
+            items += _flatten(item.metadata if "FieldInfo" in names else item)
     return items
 
 

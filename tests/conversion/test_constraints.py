@@ -359,4 +359,5 @@ def test_constraints_are_skipped_without_pydantic(monkeypatch, caplog):
 
 def test_other_metadata_is_ignored(caplog):
     assert_arrives(b"\xff", Annotated[pydantic.Base64Bytes, "text", Field(description="a")])
+    assert_arrives("a", Annotated[str, StringConstraints, type(Field())])
     assert not caplog.messages
