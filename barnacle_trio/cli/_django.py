@@ -47,12 +47,24 @@ def fresh_connections() -> Iterator[None]:
     """Treat this thread's database connections as Django does around a request."""
     from django.db import close_old_connections, reset_queries
 
-    reset_queries()
-    close_old_connections()
+    if _has_settings():
+        reset_queries()
+        close_old_connections()
     try:
         yield
     finally:
-        close_old_connections()
+        if _has_settings():
+            close_old_connections()
+
+
+def _has_settings() -> bool:
+    """Return whether this process has loaded Django's settings, which a connection needs.
+
+    A worker process may be unable to, if it does not import the module that configures them.
+    """
+    from django.conf import settings
+
+    return bool(settings.configured)
 
 
 def report_use_in_loop() -> None:
@@ -69,8 +81,9 @@ def report_use_in_loop() -> None:
         return execute(*args)
 
     connection_created.connect(on_connection, weak=False)
-    for connection in connections.all(initialized_only=True):  # An import may have opened one.
-        connection.execute_wrappers.append(on_query)
+    if _has_settings():
+        for connection in connections.all(initialized_only=True):  # An import may have opened one.
+            connection.execute_wrappers.append(on_query)
 
 
 @cache

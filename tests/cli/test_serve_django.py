@@ -103,6 +103,28 @@ async def test_module_sets_django_up_and_uses_it_in_the_loop(server, tmp_path, a
         assert (await worker.end()).err.count("All async calls share that connection") == 1
 
 
+SQUARE = """
+from barnacle_trio import remote
+
+@remote(in_process=True)
+def square(x: int) -> int:
+    return x * x
+"""
+
+
+@pytest.mark.parametrize(
+    "line", ["settings.configure()", "os.environ['DJANGO_SETTINGS_MODULE'] = 'no_settings'"]
+)
+async def test_function_without_django_does_not_need_its_settings(tmp_path, line):
+    require_modules("django")
+    (tmp_path / "numbers_app.py").write_text(SQUARE)
+    (tmp_path / "shop.py").write_text(
+        f"import os\nfrom django.conf import settings\nfrom numbers_app import square\n{line}"
+    )
+    async with serving("shop:square", cwd=tmp_path):
+        assert await output("call", "square", "3") == "9\n"
+
+
 async def test_missing_settings():
     require_modules("django")
     result = await barnacle("serve", "app", env=environ(DJANGO_SETTINGS_MODULE="no_settings"))
