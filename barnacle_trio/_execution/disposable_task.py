@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import outcome
 import trio
 
-from barnacle_trio._util.interrupts import find_interrupt
+from barnacle_trio._util.workarounds.interrupts import find_interrupt
 
 T = TypeVar("T")
 

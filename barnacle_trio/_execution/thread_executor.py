@@ -14,8 +14,8 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
-from barnacle_trio._util.loop_fallback import (
+from barnacle_trio._util.workarounds.asyncio_advice import is_in_asyncio_loop
+from barnacle_trio._util.workarounds.loop_fallback import (
     add_thread_advice,
     call_in_loop,
     is_no_loop_error,
@@ -23,7 +23,7 @@ from barnacle_trio._util.loop_fallback import (
     needs_async_def,
     runs_in_loop,
 )
-from barnacle_trio._util.mock_clock import follow_real_time
+from barnacle_trio._util.workarounds.mock_clock import follow_real_time
 from .containment import call_contained
 from .executor import CANCELLED, CallSpec, Encoder, Executor, Submission
 from .failure import Failure

@@ -26,10 +26,10 @@ from typing import Any, Protocol
 import trio
 from sniffio import current_async_library_cvar
 
-from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
-from barnacle_trio._util.mock_clock import follow_real_time, has_mock_clock
 from barnacle_trio._util.soon import current_soon
 from barnacle_trio._util.stacks import thread_frames
+from barnacle_trio._util.workarounds.asyncio_advice import is_in_asyncio_loop
+from barnacle_trio._util.workarounds.mock_clock import follow_real_time, has_mock_clock
 from .limit import CapacityLimit
 
 logger = logging.getLogger("barnacle_trio.node")

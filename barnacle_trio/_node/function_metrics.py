@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import get_args
 
+from barnacle_trio._function_table.counters import Durations, Outcome
 from barnacle_trio._remote.statistics import FunctionStatistics
 from barnacle_trio._status.metric_types import (
     Histogram,
@@ -14,7 +15,6 @@ from barnacle_trio._status.metric_types import (
     MetricKind,
     Sample,
 )
-from barnacle_trio._table.counters import Durations, Outcome
 
 # The upper bounds of the exported buckets, in seconds. Each is a bound of `Durations` too.
 EXPORTED_BOUNDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100)

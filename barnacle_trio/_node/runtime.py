@@ -25,8 +25,8 @@ from barnacle_trio._status.model import NodeStatus
 from barnacle_trio._streams.reader import StreamLocator, StreamReader
 from barnacle_trio._streams.window import GrowthBudget, Window
 from barnacle_trio._transport import PeerChange, PeerDown
-from barnacle_trio._util.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio._util.validation import check_seconds
+from barnacle_trio._util.workarounds.asyncio_advice import is_in_asyncio_loop
 from barnacle_trio.distribution._connections.accept import HandshakeServer
 from barnacle_trio.distribution._connections.connection import Receiver
 from barnacle_trio.distribution._connections.dial import Dialler

@@ -17,7 +17,7 @@ import trio
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
-from barnacle_trio._util.asyncio_advice import add_asyncio_advice
+from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from barnacle_trio.etf import Limits
 from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions

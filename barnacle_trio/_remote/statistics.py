@@ -14,11 +14,7 @@ import trio
 
 from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError, printable
 from barnacle_trio._execution.running import RunningCall
-from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
-from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
-from barnacle_trio._jobs.protocol import BacklogReport
-from barnacle_trio._jobs.submitter import Submitter
-from barnacle_trio._table.counters import (
+from barnacle_trio._function_table.counters import (
     STEP_SECONDS,
     WINDOW_SECONDS,
     Counters,
@@ -27,7 +23,11 @@ from barnacle_trio._table.counters import (
     RecentCount,
     RunResult,
 )
-from barnacle_trio._table.report import MAX_TEXT_CHARS, Activity, Declared, Queue, Report
+from barnacle_trio._function_table.report import MAX_TEXT_CHARS, Activity, Declared, Queue, Report
+from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
+from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
+from barnacle_trio._jobs.protocol import BacklogReport
+from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio.etf import Pid
 from .function import Definition
 from .host import Host

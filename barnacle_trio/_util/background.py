@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, contextmanager
 import trio
 
 from barnacle_trio._errors import leaf_exceptions
-from .interrupts import find_interrupt
 from .user_code import log_cleanup_error
+from .workarounds.interrupts import find_interrupt
 
 
 def require_trio() -> None:

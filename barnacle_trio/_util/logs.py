@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from .asyncio_advice import add_asyncio_advice
 from .containers import BoundedDict
+from .workarounds.asyncio_advice import add_asyncio_advice
 
 # Pass this as ``extra`` when a log line duplicates an event, so that programs can filter it out.
 ALSO_AN_EVENT: Final = {"also_an_event": True}

@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
 import barnacle_trio
-from barnacle_trio._util.asyncio_advice import add_asyncio_advice
+from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from ._context import ContextManagerProxy
 from ._guest import open_guest
 from ._objects import bind_unwrapped, call_in_trio, wrap

@@ -11,8 +11,8 @@ from typing import Any
 import trio
 
 from barnacle_trio._errors import NameTakenError
-from barnacle_trio._util.asyncio_advice import add_asyncio_advice
 from barnacle_trio._util.blocks import NeedsAsyncWith, SingleUse
+from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from ._guest import GuestRun, open_guest, wait_uncancellable
 
 

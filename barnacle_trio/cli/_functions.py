@@ -7,8 +7,8 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from barnacle_trio import NodeName
+from barnacle_trio._function_table.render import render_table
 from barnacle_trio._node.node import runtime_of
-from barnacle_trio._table.render import render_table
 from . import _console as console
 from ._cluster import open_cluster
 from ._options import ConnectOptions, Flag, Verbose, parse_node_name

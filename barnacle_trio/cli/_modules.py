@@ -14,9 +14,9 @@ from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._errors import leaf_exceptions
 from barnacle_trio._formatting import shorten
 from barnacle_trio._remote.function import definition_of, is_wrapper, serve_options_of
-from barnacle_trio._util.asyncio_advice import add_asyncio_advice
 from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, package_of
 from barnacle_trio._util.user_code import Contained
+from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from ._console import CommandError
 
 Function: TypeAlias = RemoteFunction[..., Any]

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import open_barnacle
-from barnacle_trio._util import mock_clock
+from barnacle_trio._util.workarounds import mock_clock
 from barnacle_trio.testing import open_memory_nodes
 
 B = "b@127.0.0.1"

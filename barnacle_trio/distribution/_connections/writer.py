@@ -11,12 +11,12 @@ import trio
 
 from barnacle_trio._platform.sockets import Write
 from barnacle_trio._transport import PeerDownReason
-from barnacle_trio._util.on_demand import TaskOnDemand
 from barnacle_trio.distribution._protocol.fragments import FRAGMENT_SIZE, Parties
 from barnacle_trio.distribution._protocol.frames import TICK
 from barnacle_trio.distribution._protocol.probes import FailureDetector
 from barnacle_trio.etf._encode import EncodedParts
 from .network import SocketWriter
+from .on_demand import TaskOnDemand
 from .send_queue import HIGH_WATER, SendQueue
 
 logger = logging.getLogger("barnacle_trio.node")

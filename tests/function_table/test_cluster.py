@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, RemoteError, current_node, open_node, remote
+from barnacle_trio._function_table.render import render_table
 from barnacle_trio._node import function_survey
 from barnacle_trio._node.node import runtime_of
-from barnacle_trio._table.render import render_table
 from tests.remote.shop import (
     CALLER,
     ONE,

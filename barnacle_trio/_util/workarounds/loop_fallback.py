@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from .callables import function_name, is_async
+from barnacle_trio._util.callables import function_name, is_async
 
 logger = logging.getLogger("barnacle_trio.node")
 
