@@ -1,0 +1,66 @@
+"""Makes the names in `__init__.py` load lazily. A test checks that both files list the same."""
+
+import importlib
+import sys
+
+from barnacle_trio._compat import install_legacy_module_finder
+from barnacle_trio._util.exports import lazy_exports
+
+# `epmd` is both a strategy and a subpackage. Python binds the name to the subpackage when that is
+# first imported, so import it now and remove the binding.
+importlib.import_module("barnacle_trio.epmd")
+delattr(sys.modules["barnacle_trio"], "epmd")
+
+install_legacy_module_finder()
+
+__getattr__, __dir__ = lazy_exports(
+    "barnacle_trio",
+    {
+        "._barnacle.barnacle": "Barnacle",
+        "._errors": """
+            BarnacleCrashed BarnacleError BarnaclePaused ConfigurationError ConnectError
+            CookieRejected DisconnectError DiscoveryError HandshakeRefused NameTakenError
+            NodeCrashed PeerUnreachable ProcessDown ProcessExit RemoteError RemoteProtocolError
+        """,
+        "._events": """
+            DownReason Draining Event Missed NodeDown NodeUp Paused Refreshed
+            RefreshFailed RefreshResult Restarted Resumed ShutDown
+        """,
+        "._status.model": "NodeStatus PeerStatus Status",
+        "._names": "Match NodeName",
+        "._barnacle.api": "barnacle_child open_barnacle run_once serve_barnacle",
+        "._restarts": "RestartPolicy",
+        "._strategy": "Strategy",
+        "._supervisor": "ChildSpec supervise",
+        "._transport": "PeerChange PeerDown PeerUp Transport custom_transport",
+        "._util.propagation": "propagate_context",
+        "._util.values": "AsyncValue",
+        "._jobs.job": "Job JobTimeoutError Overloaded",
+        "._remote.directory": "NotServedError",
+        "._conversion.api": "ConversionError from_term register_conversion to_term",
+        "._remote.function": "RemoteFunction remote",
+        ".distribution._processes.groups": "GroupChange",
+        ".distribution._processes.inbox": "Down Exit",
+        ".distribution._processes.mailbox": "Mailbox Process",
+        ".distribution._processes.signals": "GlobalName",
+        "._execution.process_executor": "in_process",
+        "._node.current": "current_node",
+        "._node.node": "Node",
+        "._node.open": "open_node",
+        "._client.node": "open_client_node",
+        "._node.options": "DYNAMIC_NAME NodeOptions",
+        ".distribution._connections.tls_options": "TlsOptions",
+        "._pubsub.pubsub": "MissedMessages PubSub open_pubsub",
+        "._pubsub.channel_events": "ChannelEvent",
+        ".epmd": "FixedPort",
+        ".etf": """
+            Atom BitString DecodeError EncodeError Export Fun ImproperList Pid Port Reference
+        """,
+        ".strategies": """
+            ASK configured dns dns_srv epmd erlang_hosts fallback fly gossip kubernetes
+            kubernetes_dns kubernetes_dns_srv local_epmd merge node_file only peers_of
+            postgres remember rename
+        """,
+    },
+    subpackages=("distribution", "etf", "strategies"),
+)
