@@ -60,6 +60,8 @@ GROUP_POLL_INTERVAL = 0.5
 # With many peers and scopes, the interval grows to keep the average below this rate.
 MAX_GROUP_POLLS_PER_SECOND = 200
 
+_PATH = FAST_PATH if COMPILED else SLOW_PATH  # The classes that handle signals.
+
 
 class Runtime:
     """Creates the parts of a node and wires them together.
@@ -91,13 +93,23 @@ class Runtime:
         self.saw_drain: ContextVar[bool] | None = None
         self.identifiers = Identifiers(name, creation)
 
-        # Step 1: connections. The lambdas and methods passed in steps 1 to 4 refer to parts that
-        # later steps create. None of them is called before this constructor returns.
+        self._build_connections()
+        self._build_processes()
+        self._build_calls()
+        self._build_monitoring()
+        self._build_cluster_services()
+
+        # Subscribe now, so that links and monitors fire before the user's subscribers run.
+        self.peers.subscribe(self._on_change)
+
+    # -- Building, from the lowest layer to the highest --------------------------------------------
+
+    def _build_connections(self) -> None:
         self.manager = ConnectionManager(
-            name,
+            self.name,
             self.identifiers,
-            settings,
-            nursery,
+            self.settings,
+            self.nursery,
             get_receiver=lambda: self._router,
             after_peer_change=self._record_peer_change,
             after_check=self._update_status,
@@ -105,48 +117,52 @@ class Runtime:
         )
         self.kernel = self.manager.kernel
         self.peers = self.manager.peers
-        self.dialler = Dialler(self.manager, network, check_dial=self._check_dial)
+        self.dialler = Dialler(self.manager, self.network, check_dial=self._check_dial)
         self.handshake_server = HandshakeServer(self.manager, self.dialler)
 
-        # Step 2: processes, and the routing of signals to them.
-        classes = FAST_PATH if COMPILED else SLOW_PATH
-        signals = classes.signals(
-            name, self.peers, self.dialler, nursery, settings.limits, settings.auto_connect
+    def _build_processes(self) -> None:
+        signals = _PATH.signals(
+            self.name,
+            self.peers,
+            self.dialler,
+            self.nursery,
+            self.settings.limits,
+            self.settings.auto_connect,
         )
-        self.processes = classes.processes(
-            self.identifiers, signals, ActiveCalls(name), self._find_global_name
+        self.processes = _PATH.processes(
+            self.identifiers, signals, ActiveCalls(self.name), self._find_global_name
         )
         self.groups = Groups(self.processes)
-        self._router: Receiver = classes.router(self.processes, settings.limits)
+        self._router: Receiver = _PATH.router(self.processes, self.settings.limits)
 
-        # Step 3: messages and remote calls.
-        self.messaging = classes.messaging(self.kernel.pid, self.processes, self.groups)
-        self.executors = Executors(nursery, settings.limits)
-        self.exposed = classes.exposed(self.processes, nursery, self.executors)
+    def _build_calls(self) -> None:
+        self.messaging = _PATH.messaging(self.kernel.pid, self.processes, self.groups)
+        self.executors = Executors(self.nursery, self.settings.limits)
+        self.exposed = _PATH.exposed(self.processes, self.nursery, self.executors)
         self.stream_locator = StreamLocator(self.groups, self._call, self.name)
         self._window_budget = GrowthBudget()
         Rex(self.kernel.pid, self.processes, self.exposed)
         device = OutputDevice(self.processes)
-        self.calls = classes.calls(self.kernel.pid, device.pid, self.processes)
+        self.calls = _PATH.calls(self.kernel.pid, device.pid, self.processes)
         self.function_statistics = FunctionStatistics(self)
         self.caller = Caller(self, self.function_statistics)
 
-        # Step 4: status and metrics.
+    def _build_monitoring(self) -> None:
         self.view = StatusCollector(
             self.manager,
             self.processes,
-            network,
+            self.network,
             self.executors.running,
             get_members=self._get_members,
         )
         self.overview = self.view.overview
         self.function_survey = FunctionSurvey(
-            name,
+            self.name,
             self.groups,
             create_report=self.function_statistics.report,
             view=self.view,
             call=self.messaging.call,
-            max_bytes=settings.limits.max_bytes - REPLY_OVERHEAD_BYTES,
+            max_bytes=self.settings.limits.max_bytes - REPLY_OVERHEAD_BYTES,
         )
         self.status_service = StatusService(
             self.manager, self.view, self.processes, self.messaging.call, self.function_survey
@@ -155,10 +171,13 @@ class Runtime:
             self.view, self.processes, self.dialler, self.function_statistics
         )
         self.metrics = MetricsWriter(
-            name, self._node_metrics.measure, partial(function_histograms, self.function_statistics)
+            self.name,
+            self._node_metrics.measure,
+            partial(function_histograms, self.function_statistics),
         )
 
-        # Step 5: built-in services, and the names, locks and singletons of the cluster.
+    def _build_cluster_services(self) -> None:
+        """Create the built-in processes, and the names, locks and singletons of the cluster."""
         node_services = NodeServices(
             self.kernel, self.processes, self.peers, self.status_service.handle
         )
@@ -169,14 +188,11 @@ class Runtime:
             call=self.calls.call,
             connect=self.connect_peer,
             record_event=self.overview.journal.record,
-            nursery=nursery,
-            hidden=settings.hidden,
-            member=settings.member,
+            nursery=self.nursery,
+            hidden=self.settings.hidden,
+            member=self.settings.member,
         )
         self.cluster = ClusterServices(context, node_services)
-
-        # Subscribe now, so that links and monitors fire before the user's subscribers run.
-        self.peers.subscribe(self._on_change)
 
     @cached_property
     def function_server(self) -> FunctionServer:
@@ -184,6 +200,8 @@ class Runtime:
         from barnacle_trio._remote.serving import FunctionServer
 
         return FunctionServer(self, self.caller)
+
+    # -- Calls from a lower layer to a higher one, which is built later ----------------------------
 
     def _record_peer_change(self, change: PeerChange) -> None:
         self.view.record_peer_change(change)
@@ -203,6 +221,8 @@ class Runtime:
 
     def _get_members(self) -> frozenset[NodeName]:
         return self.cluster.members.value
+
+    # -- Operations --------------------------------------------------------------------------------
 
     def check_open(self) -> None:
         """Raise `trio.ClosedResourceError` if the node was closed, and see `check_loop`."""
