@@ -90,9 +90,11 @@ def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
 
 
 def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    """Return whether a handler writes a record to a stream or a file, and does not just mail it."""
-    writes = isinstance(handler, logging.StreamHandler | QueueHandler)
-    return writes and record.levelno >= handler.level and bool(handler.filter(record))
+    """Return whether a handler prints a record, and does not just mail it or save it to a file."""
+    prints = isinstance(handler, logging.StreamHandler | QueueHandler)
+    if not prints or isinstance(handler, logging.FileHandler):
+        return False
+    return record.levelno >= handler.level and bool(handler.filter(record))
 
 
 class _EscapingFormatter(logging.Formatter):
