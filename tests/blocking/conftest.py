@@ -1,9 +1,10 @@
 import pytest
 
 from barnacle_trio import blocking, local_epmd
-from tests.blocking.programs import Python, client_threads, wait_until
+from tests.blocking.programs import ForkedPython, Python, client_threads, wait_until
 from tests.blocking.worker import COOKIE
 from tests.support.beam import unique
+from tests.support.platforms import LINUX
 
 
 @pytest.fixture(autouse=True)
@@ -20,8 +21,8 @@ def start_python():
     """A function that starts a Python program, which is killed after the test."""
     programs = []
 
-    def start(*arguments, **env):
-        programs.append(Python(*arguments, **env))
+    def start(*arguments, kind=Python, **env):
+        programs.append(kind(*arguments, **env))
         return programs[-1]
 
     yield start
@@ -35,7 +36,8 @@ def start_worker(start_python):
 
     def start(name=None, *tls_files):
         name = name or unique("worker")
-        program = start_python("-m", "tests.blocking.worker", name, *tls_files)
+        kind = ForkedPython if LINUX else Python
+        program = start_python("-m", "tests.blocking.worker", name, *tls_files, kind=kind)
         program.name = name
         program.wait_for("ready")
         return program

@@ -7,6 +7,7 @@ import threading
 import time
 from importlib.util import find_spec
 
+from tests.support.cli_lab import Fork
 from tests.support.process import ROOT, WAIT_TIMEOUT, prepare_command
 from tests.support.programs import skip_unless_ci
 
@@ -35,8 +36,15 @@ class Python:
 
     def __init__(self, *arguments, cwd=ROOT, **env):
         env = {**os.environ, "PYTHONPATH": str(ROOT), **env}
+        self.process, output = self._start(arguments, cwd, env)
+        self.lines = []
+        self._reader = threading.Thread(target=self._read, args=[output], daemon=True)
+        self._reader.start()
+
+    def _start(self, arguments, cwd, env):
+        """Return the new process and its output."""
         command, options = prepare_command([sys.executable, "-u", *arguments], env)
-        self.process = subprocess.Popen(
+        process = subprocess.Popen(
             command,
             **options,
             cwd=cwd,
@@ -44,12 +52,10 @@ class Python:
             stderr=subprocess.STDOUT,
             text=True,
         )
-        self.lines = []
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
+        return process, process.stdout
 
-    def _read(self):
-        with self.process.stdout as output:
+    def _read(self, output):
+        with output:
             for line in output:
                 self.lines.append(line.rstrip())
 
@@ -73,5 +79,16 @@ class Python:
 
     def kill(self):
         self.process.kill()
-        self.process.wait()
+        wait_until(lambda: self.process.poll() is not None)
         self._reader.join(WAIT_TIMEOUT)
+
+
+class ForkedPython(Python):
+    """A program that starts in milliseconds, with the library already imported. Needs Linux."""
+
+    def _start(self, arguments, cwd, env):
+        reading, writing = os.pipe()
+        env = {**env, "PYTHONUNBUFFERED": "1"}
+        process = Fork([str(argument) for argument in arguments], [0, writing, writing], env, cwd)
+        os.close(writing)
+        return process, os.fdopen(reading)

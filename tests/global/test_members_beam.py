@@ -1,7 +1,6 @@
 """Tests of Python members in one cluster with BEAM nodes."""
 
 import re
-import sys
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -18,9 +17,10 @@ from barnacle_trio import (
     open_node,
 )
 from tests.support.beam import COOKIE, Beam, open_beam, unique
+from tests.support.cli_lab import run_python
 from tests.support.cluster_lab import open_all
 from tests.support.erlang import erlangs, require_erlangs
-from tests.support.process import run_program, until
+from tests.support.process import until
 from tests.support.tls_lab import Lab
 
 pytestmark = pytest.mark.real_time
@@ -47,8 +47,8 @@ class MemberProcess(Beam):
 @asynccontextmanager
 async def open_member(name):
     """Run a member until the block ends."""
-    command = (sys.executable, "-m", "tests.support.member_program", name)
-    async with run_program(*command, kind=partial(MemberProcess, name)) as member:
+    command = ("-m", "tests.support.member_program", name)
+    async with run_python(*command, kind=partial(MemberProcess, name)) as member:
         assert await member.answer() == "ready"
         yield member
 

@@ -40,7 +40,7 @@ TEXTS = [
 
 def run_erl(erlang, *arguments, **environ):
     """Run ``erl`` without the flags of the test suite, and return its lines of output."""
-    env = erlang.environ(**environ)
+    env = erlang.environ(**{"ERL_ZFLAGS": "", **environ})
     del env["ERL_EPMD_PORT"]  # Some releases would turn it into a flag.
     result = subprocess.run(
         [erlang.path, *arguments],

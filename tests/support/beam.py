@@ -25,7 +25,7 @@ Without them, its `global` server sometimes reconnects in order to greet the new
 """
 
 NO_CRASH_DUMP = {"ERL_CRASH_DUMP_BYTES": "0"}
-VM_FLAGS = ("-noshell", "+sbwt", "none", "+S", "1:1")
+VM_FLAGS = ("-noshell", "+S", "1:1")
 
 EVAL_SERVER = r"""
 Evaluate = fun Evaluate() ->

@@ -75,22 +75,22 @@ class Fork:
         self._server.setblocking(False)
         self.returncode = None
 
-    def _has_ended(self):
+    def poll(self):
         if self.returncode is None:
             try:
                 self.returncode = int(self._server.recv(20))
             except BlockingIOError:
-                return False
+                return None
             self._server.close()
-        return True
+        return self.returncode
 
     async def wait(self):
-        while not self._has_ended():
+        while self.poll() is None:
             await trio.lowlevel.wait_readable(self._server)
         return self.returncode
 
     def send_signal(self, number):
-        if not self._has_ended():
+        if self.poll() is None:
             os.kill(self.pid, number)
 
     def kill(self):
@@ -109,7 +109,7 @@ class Running(Program):
 
 
 def run_python(*program, **options):
-    """Run a script or ``-m MODULE``, with its arguments, like `run_program`."""
+    """Run a script, ``-m MODULE`` or ``-c CODE``, with its arguments, like `run_program`."""
     if LINUX:
         return _run_fork(*program, **options)
 

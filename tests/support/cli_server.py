@@ -74,6 +74,9 @@ def run(program, env, cwd):
     if program[0] == "-m":
         sys.argv = program[1:]
         runpy.run_module(program[1], run_name="__main__", alter_sys=True)
+    elif program[0] == "-c":
+        sys.argv = ["-c", *program[2:]]
+        exec(program[1], {"__name__": "__main__"})  # noqa: S102 - the test's own program
     else:
         sys.argv = program
         sys.path[0] = str(Path(program[0]).parent)

@@ -12,6 +12,7 @@ import trio
 
 from barnacle_trio import NodeName, PeerUnreachable
 from barnacle_trio.epmd import _client, names, open_registration, serve_epmd
+from tests.support.cli_lab import run_python
 from tests.support.erlang import require_epmd
 from tests.support.handshakes import framed
 from tests.support.process import WAIT_TIMEOUT, run_program, until
@@ -143,7 +144,7 @@ trio.run(main, sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
 @asynccontextmanager
 async def open_python_node(name, port, epmd_port):
     """Run `open_member` in a subprocess."""
-    async with run_program(sys.executable, "-c", _NODE, name, port, epmd_port) as program:
+    async with run_python("-c", _NODE, name, port, epmd_port) as program:
         await program.line("up")
         yield program
 
