@@ -25,7 +25,6 @@ from barnacle_trio.distribution._protocol import control
 from barnacle_trio.distribution._protocol.frames import frame
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique
-from tests.support.epmd_lab import read_all
 from tests.support.intruder import open_intruder, reachable_node
 
 
@@ -82,7 +81,8 @@ async def test_partial_frames_and_disconnects():
 
     async def break_protocol(peer):
         await peer.send(b"no signal")
-        assert await read_all(peer.stream) == b""
+        with pytest.raises(EOFError):
+            await peer.receive()
 
     async def receive_frames():
         async with reachable_node() as (node, port), node.open_mailbox("box") as box:

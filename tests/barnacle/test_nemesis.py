@@ -116,9 +116,10 @@ def run_schedule(schedule, subscribes):
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
-async def test_simulated_barnacle_keeps_its_promises():
+@pytest.mark.parametrize("count", [4, pytest.param(scaled(30, 1000), marks=pytest.mark.slow)])
+async def test_simulated_barnacle_keeps_its_promises(count):
     """Run the first seeds of ``python -m tests.lab healing``."""
-    assert not await find_violations(0, scaled(30, 1000))
+    assert not await find_violations(0, count)
 
 
 async def test_restarted_node_reconnects_quickly(autojump_clock, network):

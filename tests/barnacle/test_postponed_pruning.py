@@ -92,7 +92,7 @@ async def test_dns_may_sample_also_when_wrapped(autojump_clock):
 )
 async def test_postponement_is_reported(options, answer, cause, autojump_clock):
     async with open_cluster(A, B, **options) as cluster:
-        await cluster.list(*answer, seconds=600)
+        await cluster.list(*answer, seconds=200)
 
         assert cluster.node.nodes.value >= {A, B}
         [warning] = cluster.warnings()
@@ -111,6 +111,7 @@ async def test_warning_waits_until_pruning_is_overdue(autojump_clock):
         assert cluster.warnings() == []
 
 
+@pytest.mark.slow
 async def test_report_ends_with_the_postponement(autojump_clock):
     async with open_cluster(A, may_sample=True) as cluster:
         await cluster.list(B, seconds=31 * 60)

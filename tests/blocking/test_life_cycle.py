@@ -152,6 +152,7 @@ print(client.run(double, 1))
     assert script.finish() == ["2", "4"]
 
 
+@pytest.mark.slow
 def test_exit_ends_thread(worker, start_python, client_env):
     script = start_python("-c", """
 import atexit, threading
@@ -210,6 +211,7 @@ print(client.run(double, 3))
     assert script.finish() == ["2", "4", "6"]
 
 
+@pytest.mark.slow
 @needs_fork
 def test_fork_does_not_disturb_parent(worker, start_script):
     script = start_script("""
@@ -232,6 +234,7 @@ with client.stream(count, 10_000) as items:
     assert total == "10000"
 
 
+@pytest.mark.slow
 @needs_fork
 def test_child_does_not_keep_connection_open(worker, client, start_script):
     script = start_script("""
@@ -272,6 +275,7 @@ stop.set()
     assert script.finish() == [str(2 * number) for number in range(10)]
 
 
+@pytest.mark.slow
 @needs_fork
 def test_fork_while_client_imports_module(worker, start_script, tmp_path):
     # The library imports several modules at their first use, in the client's thread.
@@ -312,6 +316,7 @@ if __name__ == "__main__":
     assert start_python(tmp_path / "pool.py").finish() == ["[0, 2, 4, 6] 8"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", ["", "client.run(double, 1)"], ids=["unused", "used"])
 def test_call_from_a_finalizer_at_exit_raises(worker, start_script, earlier):
     program = start_script(f"""

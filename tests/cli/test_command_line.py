@@ -212,6 +212,7 @@ def test_entry_point():
     assert callable(script.load())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [">&-", "<&- >&- 2>&-"])
 @needs_posix("sh closes the standard streams")
 def test_closed_stdout_is_not_reused(closed):
@@ -223,6 +224,7 @@ COMMAND = "sys.argv = ['', 'demo']; from barnacle_trio.__main__ import main; mai
 CALL = "import trio; from barnacle_trio import kubernetes, metrics, page, postgres; "
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("missing", "program", "message"),
     [

@@ -39,7 +39,7 @@ async def open_predecessor(kind, port):
             yield program.process
 
 
-@pytest.mark.parametrize("kind", ["otp", "ours"])
+@pytest.mark.parametrize("kind", [pytest.param("otp", marks=pytest.mark.slow), "ours"])
 async def test_list_is_complete_after_takeover(kind, epmd_port, mock_clock):
     async def end_recovery_when_beam_is_back():
         await lookup("beam", "127.0.0.1")
@@ -64,6 +64,7 @@ async def test_list_is_complete_after_takeover(kind, epmd_port, mock_clock):
             mock_clock.rate = 1
 
 
+@pytest.mark.slow
 @needs_linux("the port mapper looks for BEAM processes in /proc")
 @pytest.mark.parametrize("successor", ["node", "server"])
 async def test_list_is_complete_after_restart(successor, epmd_port, mock_clock, nursery):
@@ -83,6 +84,7 @@ async def test_list_is_complete_after_restart(successor, epmd_port, mock_clock, 
             mock_clock.rate = 1
 
 
+@pytest.mark.slow
 async def test_list_is_complete_after_takeover_and_handover(epmd_port):
     async with (
         lab.real_epmd(epmd_port) as predecessor,

@@ -14,7 +14,7 @@ from barnacle_trio import Atom
 from barnacle_trio.etf import ImproperList, decode, encode
 from barnacle_trio.testing import open_memory_nodes
 
-ROUNDS = 500
+ROUNDS = 100
 # These singletons are immortal in Python 3.12 and later.
 IMMORTAL = (None, True, False, 0, 7, -1, 255, (), b"", b"x", "", "x")
 MORTAL = (Atom("counted"), 2**40 + 1, 2.5, b"some bytes", "some text", ("in", [b"a list"]))

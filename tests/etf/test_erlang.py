@@ -101,8 +101,9 @@ def judge(request):
     judge.close()
 
 
-def test_round_trip_through_erlang(judge):
-    terms = random_terms(scaled(300, 10_000))
+@pytest.mark.parametrize("count", [50, pytest.param(scaled(300, 10_000), marks=pytest.mark.slow)])
+def test_round_trip_through_erlang(judge, count):
+    terms = random_terms(count)
     written = [etf.encode(term) for term in terms]
     for term, data, (used, reencoded) in zip(terms, written, judge.ask(written), strict=True):
         assert used == len(data)

@@ -166,6 +166,21 @@ def run_in_host_loop(place, function):
         trio.run(function)
 
 
+def combinations(uses=USES, places=PLACES):
+    """Return a parameter set for each place and use.
+
+    Worker processes take long to start, so only one of their uses is in the default tier.
+    """
+    default_use = "job" if "job" in uses else uses[0]
+    return [
+        pytest.param(
+            place, use, marks=pytest.mark.slow if place == "process" and use != default_use else ()
+        )
+        for place in places
+        for use in uses
+    ]
+
+
 def contract(uses=USES, places=PLACES):
     """Run a test for each use and place. Its first parameter gets the `Service`."""
 
@@ -182,7 +197,7 @@ def contract(uses=USES, places=PLACES):
         kind = inspect.Parameter.KEYWORD_ONLY
         run.__signature__ = inspect.Signature([inspect.Parameter(name, kind) for name in names])
         del run.__wrapped__
-        return pytest.mark.parametrize("use", uses)(pytest.mark.parametrize("place", places)(run))
+        return pytest.mark.parametrize(("place", "use"), combinations(uses, places))(run)
 
     return decorate
 
@@ -368,8 +383,7 @@ async def test_drain_waits_for_running_work(service):
     await until(lambda: waiting.outcome == b"finished")
 
 
-@pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize(("place", "use"), combinations())
 def test_ctrl_c_stops_function(use, place, tmp_path):
     started = []
 

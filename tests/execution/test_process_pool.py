@@ -42,15 +42,15 @@ def imports():
     return slow_to_import.ANSWER
 
 
+@pytest.mark.slow
 async def test_slow_import_survives_timeouts(tmp_path, monkeypatch):
     """Neither the start of the process nor the function's import is repeated for each call."""
     (tmp_path / "slow_to_import.py").write_text("import time; time.sleep(1); ANSWER = 42")
     monkeypatch.syspath_prepend(tmp_path)
-    for _ in range(100):
+    while True:  # If each call starts again, the test's deadline ends this.
         with trio.move_on_after(0.5):
             assert await in_process(imports)() == 42
             return
-    pytest.fail("each call was cancelled")
 
 
 async def test_decorated_function_uses_pool():
@@ -67,6 +67,7 @@ async def test_decorated_function_uses_pool():
     assert os.getpid() not in got
 
 
+@pytest.mark.slow
 async def test_dead_idle_process_is_replaced():
     async with open_memory_nodes("a@h") as (node,):
         with node.expose({("m", "f"): pid}):
@@ -75,6 +76,7 @@ async def test_dead_idle_process_is_replaced():
                 await until(lambda: not multiprocessing.active_children())
 
 
+@pytest.mark.slow
 @needs_posix("SIGTERM can be ignored")
 async def test_sigterm_during_process_start():
     async with trio.open_nursery() as nursery:
@@ -93,6 +95,7 @@ def use_child_processes():
         return program.returncode, pool.map(abs, [-1])
 
 
+@pytest.mark.slow
 @needs_posix("SIGTERM can be ignored")
 async def test_sigterm_ends_only_children():
     assert await in_process(use_child_processes)() == (-signal.SIGTERM, [1])
@@ -137,6 +140,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [KILL_SIGNAL, posix_signal("SIGTERM")])
 async def test_process_ends_with_killed_program(tmp_path, number):
     file = tmp_path / "program.py"
@@ -147,6 +151,7 @@ async def test_process_ends_with_killed_program(tmp_path, number):
         await until_gone(worker_pid)
 
 
+@pytest.mark.slow
 async def test_abandoned_loop_does_not_hang(tmp_path):
     file = tmp_path / "program.py"
     file.write_text(PROGRAM)
@@ -181,6 +186,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 async def test_abandoned_loop_does_not_wait_for_starting_process(tmp_path):
     file = tmp_path / "program.py"
     file.write_text(ABANDONS_STARTING_PROCESS)
@@ -252,6 +258,7 @@ def raises_nested():
     raise Nested("no bread")
 
 
+@pytest.mark.slow
 async def test_unpicklable_exception_parts():
     with pytest.raises(Closed, match="the bakery is closed until 6") as closed:
         await in_process(raises_closed)()
@@ -279,6 +286,7 @@ def logs(survives):
         os.kill(os.getpid(), KILL_SIGNAL)
 
 
+@pytest.mark.slow
 async def test_logs_arrive_from_dying_process(caplog):
     caplog.set_level(logging.INFO, "shop")
     async with open_memory_nodes("a@h") as (node,):
@@ -325,6 +333,7 @@ def start_child(how, file):
         os.system(f"echo $$ > {file}; exec sleep 600")  # noqa: S605
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [
@@ -350,6 +359,7 @@ def wait_for_file(file):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_idle_process_exits(mock_clock, tmp_path):
     mock_clock.rate = 1
     first = await pid()
@@ -366,6 +376,7 @@ async def test_idle_process_exits(mock_clock, tmp_path):
     assert await pid() != first
 
 
+@pytest.mark.slow
 async def test_long_temp_directory(tmp_path, monkeypatch, caplog):
     directory = tmp_path / ("x" * 100)
     directory.mkdir()

@@ -225,6 +225,7 @@ def fail(kind):
     raise kind(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError, StopIteration]
 )
@@ -342,7 +343,12 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize(
-    "how", ["ends", pytest.param("forks", marks=needs_posix("fork")), "interrupt"]
+    "how",
+    [
+        "ends",
+        pytest.param("forks", marks=[needs_posix("fork"), pytest.mark.slow]),
+        pytest.param("interrupt", marks=pytest.mark.slow),
+    ],
 )
 async def test_threads_do_not_block_exit(how):
     async with run_program(

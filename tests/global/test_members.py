@@ -313,7 +313,10 @@ def fake_beams(monkeypatch):
     return beams
 
 
-@pytest.mark.parametrize("seed", range(scaled(8, 200)))
+@pytest.mark.parametrize(
+    "seed",
+    [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, scaled(8, 200)))],
+)
 async def test_tables_converge_after_faults(seed, autojump_clock, fake_beams):
     rng = Random(seed)
     network = MemoryNetwork()

@@ -4,6 +4,7 @@ import sys
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
+import pytest
 import trio
 
 from barnacle_trio import ProcessExit
@@ -239,6 +240,7 @@ trio.run(main, *sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 async def test_stalled_reader_gets_no_more_turns(node, mapper, nursery):
     is_frozen = trio.Event()
 

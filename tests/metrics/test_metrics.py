@@ -10,6 +10,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import get_args
 
+import pytest
 import trio
 import yaml
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
@@ -282,6 +283,7 @@ def test_alerts_have_annotations():
         assert rule["annotations"].keys() == {"summary", "description"}
 
 
+@pytest.mark.slow
 def test_alert_rules_with_promtool():
     rules = Path(__file__).with_name("alerts.yaml")
     command = [require_program("promtool"), "test", "rules", rules]

@@ -163,6 +163,7 @@ async def test_frozen_and_killed_beam_reconnect(erlang, monkeypatch):
             assert node.nodes.value == {beam.name}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "options"),
     [("::1", {"flags": ("-proto_dist", "inet6_tcp")}), ("localhost", {"short": True})],

@@ -34,7 +34,7 @@ from tests.support.programs import skip_missing
 pytestmark = pytest.mark.real_time
 
 
-@pytest.mark.parametrize("kind", ["-name", "-sname"])
+@pytest.mark.parametrize("kind", ["-name", pytest.param("-sname", marks=pytest.mark.slow)])
 async def test_dynamic_beam_node_gets_a_name(erlang, kind):
     host = "127.0.0.1" if kind == "-name" else "localhost"
     async with (

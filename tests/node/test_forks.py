@@ -40,7 +40,7 @@ def run_forking(*arguments):
     return run_program(sys.executable, "-W", "ignore", "-c", PROGRAM, *arguments)
 
 
-@pytest.mark.parametrize("end", ["leaves", "is killed"])
+@pytest.mark.parametrize("end", [pytest.param("leaves", marks=pytest.mark.slow), "is killed"])
 async def test_child_keeps_no_name_or_connection(beam, end):
     name = unique("forks")
     async with run_forking(name, COOKIE, beam.name) as program:
@@ -60,6 +60,7 @@ async def test_child_keeps_no_name_or_connection(beam, end):
             pass
 
 
+@pytest.mark.slow
 async def test_child_does_not_keep_epmd_port():
     """When the node that runs the port mapper is killed, another takes over, despite the forks."""
     one = unique("one")
@@ -95,6 +96,7 @@ trio.run(main, *sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 async def test_child_does_not_keep_kube_watch(tmp_path):
     async with open_fake_kube() as kube:
         file = write_kubeconfig(kube, tmp_path)

@@ -82,9 +82,17 @@ async def open_both(tls=None, queued=(b"soon",)):
             token.run_sync_soon(scope.cancel)
 
 
-@pytest.mark.parametrize("queued", QUEUED_MESSAGES.values(), ids=QUEUED_MESSAGES)
+@pytest.mark.parametrize(
+    "size",
+    [
+        pytest.param("small", marks=pytest.mark.slow),
+        pytest.param("large", marks=pytest.mark.slow),
+        "begun",
+    ],
+)
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
-async def test_blocked_node_stays_connected(secure, queued, tmp_path, caplog):
+async def test_blocked_node_stays_connected(secure, size, tmp_path, caplog):
+    queued = QUEUED_MESSAGES[size]
     async with open_both(Lab(tmp_path).options() if secure else None, queued) as (node, other):
         assert await node.call(("work", other.name), 3.5) == b"done"
         assert node.status().peers[other.name].downs == 0
@@ -108,6 +116,7 @@ async def test_nodes_in_one_loop_send_no_ticks(caplog):
         assert other.status().node.received_bytes == before
 
 
+@pytest.mark.slow
 async def test_keepalive_is_time_limited(monkeypatch):
     monkeypatch.setattr(watchdog, "MAX_KEEPALIVE_TIME", 1.0)
     async with open_both() as (node, other):

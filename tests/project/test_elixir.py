@@ -12,6 +12,7 @@ from barnacle_trio._jobs import scheduler
 from tests.support import models
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import run_python
+from tests.support.elixir import elixir_environment
 from tests.support.pages import blocks
 from tests.support.process import ROOT, run_program, until
 from tests.support.programs import require_program
@@ -33,11 +34,11 @@ async def elixir(code, name=None, cookie=COOKIE, peers=()):
     require_program("erl")
     lines = [START, *(f'true = Node.connect(:"{peer}")' for peer in peers), code]
     command = (
-        *(require_program("elixir"), "--name", name or unique("elixir"), "--cookie", cookie),
+        *("elixir", "--name", name or unique("elixir"), "--cookie", cookie),
         *("--erl", "-start_epmd false +S 1:1", "-r", ROOT / "examples/elixir/python.ex"),
         *("-e", "\n".join(lines)),
     )
-    async with run_program(*command) as program:
+    async with run_program(*command, env=elixir_environment(extra=False)) as program:
         ended = await program.end(None, ELIXIR_TIMEOUT)
     assert ended.code == 0, ended
     return ended.out.splitlines()
@@ -113,6 +114,7 @@ async def test_jobs_go_to_live_workers(mapper):
     assert done_by == {*names[:2]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 100_000])
 async def test_turns_beside_endless_submitter(node, mapper, nursery, reservations, size):
     order = []
@@ -145,6 +147,7 @@ async def test_turns_beside_endless_submitter(node, mapper, nursery, reservation
     assert [later - earlier for earlier, later in itertools.pairwise(turns)] == [2] * 4
 
 
+@pytest.mark.slow
 async def test_callers_share_batches(node, mapper, nursery, reservations):
     sizes = []
 
@@ -168,6 +171,7 @@ async def test_callers_share_batches(node, mapper, nursery, reservations):
     assert max(sizes) == 16
 
 
+@pytest.mark.slow
 async def test_ending_the_caller_cancels_job(node, mapper, nursery):
     async def work(observer):
         if observer is not None:
@@ -191,6 +195,7 @@ async def test_ending_the_caller_cancels_job(node, mapper, nursery):
     assert await elixir(code, peers=[node.name]) == ["{{:ok, 1}, {:messages, []}}"]
 
 
+@pytest.mark.slow
 async def test_gen_server_shares_the_jobs(node, mapper, nursery):
     await nursery.start(node.serve_jobs, "work", lambda _job: "python")
     code = """
@@ -206,6 +211,7 @@ async def test_gen_server_shares_the_jobs(node, mapper, nursery):
     assert await elixir(code, peers=[node.name]) == ['[ok: "elixir", ok: "python"]']
 
 
+@pytest.mark.slow
 async def test_stream_by_name_or_node(mapper):
     def count(to):
         yield from range(to)
@@ -229,6 +235,7 @@ async def test_stream_by_name_or_node(mapper):
     assert printed == ["[0, 1, 2]", "0", "1", '{:python_error, "KeyError", "\'fig\'"}']
 
 
+@pytest.mark.slow
 async def test_models_application_with_fake_models(mapper, tmp_path):
     embed, write = [block.text for block in blocks("elixir") if block.page == models.PAGE][-2:]
     models.save_programs(tmp_path)

@@ -223,6 +223,7 @@ def test_exports_have_a_public_module():
             assert pickle.loads(pickle.dumps(value)) is value  # noqa: S301
 
 
+@pytest.mark.slow
 def test_module_is_set_without_naming_class():
     program = """
 import trio
@@ -248,6 +249,7 @@ print(*(
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [

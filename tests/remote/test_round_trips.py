@@ -118,7 +118,13 @@ async def busy_fraction(caller, function, seconds, slots=1):
 
 
 @pytest.mark.parametrize(
-    ("seconds", "slots"), [(RUN_TIME, 1), (0.001, 1), (0.05, 1), (RUN_TIME, 3)]
+    ("seconds", "slots"),
+    [
+        (RUN_TIME, 1),
+        pytest.param(0.001, 1, marks=pytest.mark.slow),
+        (0.05, 1),
+        pytest.param(RUN_TIME, 3, marks=pytest.mark.slow),
+    ],
 )
 async def test_run_many_keeps_a_distant_worker_busy(autojump_clock, seconds, slots):
     served = work.implement(work.implementation, max_concurrent=slots)

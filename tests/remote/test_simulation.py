@@ -6,6 +6,8 @@ from tests.lab.calls import run_seeds
 from tests.lab.calls.goals import PLANNERS
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.real_time
+
 # The seeds that have failed since the planner last changed. A change gives them other plans, so
 # each fault of the product also has a direct test.
 FAILED_SEEDS = (11,)
@@ -15,8 +17,16 @@ def violations(reports):
     return [violation for report in reports for violation in report["violations"]]
 
 
-async def test_invariants_hold():
-    seeds = sorted({*range(scaled(10, 2000)), *FAILED_SEEDS})
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param([0, 1], id="few"),
+        pytest.param(
+            sorted({*range(2, scaled(10, 2000)), *FAILED_SEEDS}), id="more", marks=pytest.mark.slow
+        ),
+    ],
+)
+async def test_invariants_hold(seeds):
     reports = await run_seeds(seeds)
     assert [report["seed"] for report in reports] == seeds
     assert not violations(reports)

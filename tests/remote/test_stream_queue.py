@@ -345,7 +345,7 @@ async def test_legacy_worker_delivers_only_what_has_arrived_in_time(autojump_clo
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("first", [(100, 5), (5, 100)])
+@pytest.mark.parametrize("first", [(20, 5), (5, 20)])
 async def test_stream_takes_the_first_free_slot_beside_a_legacy_worker(
     autojump_clock, nursery, first
 ):

@@ -181,6 +181,7 @@ print("opentelemetry" in sys.modules)
 """
 
 
+@pytest.mark.slow
 async def test_opentelemetry_is_not_imported():
     async with run_program(*PYTHON, "-c", WITHOUT_TRACING) as program:
         result = await program.end(None)

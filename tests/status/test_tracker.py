@@ -286,6 +286,7 @@ async def test_intermittently_slow_peer(harness, caplog):
     assert caplog.messages[-1].startswith("a@h is intermittently slow: 6 changes")
 
 
+@pytest.mark.slow
 async def test_encoded_status_fits_size_limit(autojump_clock):
     names = [f"x{number}@h" for number in range(3000)]
     async with (

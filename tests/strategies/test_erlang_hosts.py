@@ -131,6 +131,7 @@ def random_files(number):
     return files
 
 
+@pytest.mark.slow
 async def test_beam_reads_the_same_hosts(erlang, epmd_port, tmp_path):
     files = [*random_files(400), *GOOD, "'a'.\n'b'", "'a\nb'.", '"a".', "'a'.\n''.", "if."]
     files += ["\ufeff'a'.", "\ufeff% c\n'a'.", "% c\r'a'.\n'b'."]

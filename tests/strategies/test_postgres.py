@@ -52,6 +52,7 @@ def test_invalid_options(options, message):
         postgres("", **options)
 
 
+@pytest.mark.slow
 async def test_run_once_waits_for_all_nodes(database, network):
     strategy = postgres(database.dsn(), interval=0.5)
     async with (

@@ -295,6 +295,7 @@ def stuck(_argument):
     time.sleep(60)
 
 
+@pytest.mark.slow
 async def test_worker_process_is_reused(a, b, monkeypatch):
     monkeypatch.setattr(process_executor, "STOP_TIMEOUT", 60)
     async with serving(b, pids=in_process(pids)):
@@ -331,6 +332,7 @@ async def test_dead_process_does_not_restart_stream(a, b):
     assert numbers == [*range(1, len(numbers) + 1)]
 
 
+@pytest.mark.slow
 async def test_stalled_reader_frees_its_core(a, b, nursery, monkeypatch, quick_warnings, caplog):
     monkeypatch.setattr(process_executor, "usable_cores", lambda: 1)
     monkeypatch.setattr(process_executor, "STALL_TIMEOUT", 0.05)

@@ -76,6 +76,7 @@ async def test_every_kind_of_generator(a, b, kind):
             assert await read(a, ("numbers", B), to) == ([*range(to)], None)
 
 
+@pytest.mark.slow
 async def test_process_start_survives_timeouts(a, b):
     async with serving(b, numbers=in_process(count_in_thread)):
         for _ in range(300):

@@ -267,6 +267,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 @needs_posix("a limit on open files")
 async def test_recovers_from_fd_exhaustion():
     async with run_program(sys.executable, "-c", PROGRAM) as program:

@@ -136,7 +136,8 @@ def random_case(seed):
         # All delays are symmetric.
         (((0, 0), (0, 0)), 0),
         (((1, 1), (1, 1)), 0),
-        *map(random_case, range(100)),
+        *map(random_case, range(20)),
+        *(pytest.param(*random_case(seed), marks=pytest.mark.slow) for seed in range(20, 100)),
     ],
     ids=str,
 )

@@ -158,7 +158,7 @@ INVALID_CERTIFICATES = {
 """Each entry has a certificate factory, the verification error, and the resulting TLS alert."""
 
 
-@pytest.mark.parametrize("minimum", ["1.2", "1.3"])
+@pytest.mark.parametrize("minimum", [pytest.param("1.2", marks=pytest.mark.slow), "1.3"])
 @pytest.mark.parametrize("role", ["client", "server"])
 @pytest.mark.parametrize("case", INVALID_CERTIFICATES)
 async def test_invalid_certificate(lab, other_lab, caplog, case, role, minimum):

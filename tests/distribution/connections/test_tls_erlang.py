@@ -84,6 +84,7 @@ async def test_traffic_with_beam(erlang, lab, tls, version, theirs):
             assert await node.rpc(beam.name, "binary", "copy", large, 10) == large * 10
 
 
+@pytest.mark.slow
 @VERSIONS
 @pytest.mark.parametrize("dialler", ["python", "beam"])
 async def test_keys_are_renewed_during_calls(
@@ -143,6 +144,7 @@ async def test_beam_without_certificate_cannot_renegotiate(erlang, lab, tls):
         assert connection.reason == "lost"
 
 
+@pytest.mark.slow
 async def test_host_name_certificate(erlang, lab):
     tls = lab.options("localhost", file="localhost")
     async with (
@@ -152,6 +154,7 @@ async def test_host_name_certificate(erlang, lab):
         await dial_both_ways(node, beam)
 
 
+@pytest.mark.slow
 async def test_without_verification(erlang, lab):
     self_signed = lab.special(dns=["nobody"], self_signed=True)
     tls = TlsOptions(self_signed.cert, self_signed.key, verify=False)
@@ -225,6 +228,7 @@ async def test_beam_with_wrong_host(erlang, lab, tls, caplog):
         assert await connects(beam, lenient_node.name)
 
 
+@pytest.mark.slow
 async def test_node_from_erl_flags(erlang, lab, tls, monkeypatch):
     flags = lab.flags(tls, versions=["tlsv1.3", "tlsv1.2"])
     monkeypatch.setenv("ERL_FLAGS", f"-name {unique('py')} -setcookie {COOKIE} {' '.join(flags)}")

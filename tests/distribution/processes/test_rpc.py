@@ -199,7 +199,11 @@ async def test_remote_log_events_are_logged(stage, caplog):
 
 @pytest.mark.parametrize(
     ("how", "reason"),
-    [("call", "killed"), ("node", "noconnection"), ("connection", "noconnection")],
+    [
+        ("call", "killed"),
+        pytest.param("node", "noconnection", marks=pytest.mark.slow),
+        ("connection", "noconnection"),
+    ],
 )
 async def test_call_fails_when_process_or_node_ends(stage, how, reason):
     async def call():
@@ -400,7 +404,14 @@ async def test_caller_timeout_leaves_call_running(stage):
     await stage.check({"receive X -> X after 500 -> nothing end": "nothing"})
 
 
-@pytest.mark.parametrize("call", ["erpc:call", "rpc:block_call", "rpc:cast"])
+@pytest.mark.parametrize(
+    "call",
+    [
+        "erpc:call",
+        pytest.param("rpc:block_call", marks=pytest.mark.slow),
+        pytest.param("rpc:cast", marks=pytest.mark.slow),
+    ],
+)
 async def test_lost_caller_node_cancels_call(stage, call):
     """A cast continues, because no caller waits for it."""
     time = 0.2 if call == "rpc:cast" else 100

@@ -196,9 +196,9 @@ async def fail(term):
     raise ProcessExit(term)
 
 
-@pytest.mark.parametrize("every", [20, pytest.param(1, marks=pytest.mark.slow)])
-async def test_beam_accepts_any_term(erlang, every, nursery):
-    """Use prober term as an exit reason, an argument, a result and a group name."""
+@pytest.mark.parametrize("count", [10, pytest.param(scaled(100, 5000), marks=pytest.mark.slow)])
+async def test_beam_accepts_any_term(erlang, count, nursery):
+    """Use each term as an exit reason, an argument, a result and a group name."""
     changes = []
     async with open_stage(erlang) as stage:
         node = stage.node
@@ -207,7 +207,7 @@ async def test_beam_accepts_any_term(erlang, every, nursery):
         await beam.eval("{ok, _} = pg:start(pg)")
         await nursery.start(node.serve_process, "echoer", echo)
         node.subscribe(changes.append)
-        for term in LARGE + random_terms(scaled(100, 5000))[::every]:
+        for term in LARGE + random_terms(count):
             with suppress(ProcessExit):
                 async with node.open_mailbox("box") as box:
                     box.join_group("pg", term)
