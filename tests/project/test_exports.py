@@ -46,6 +46,7 @@ def test_importing_the_package_is_cheap():
     assert loaded_modules("import barnacle_trio", "barnacle_trio", "dns", "trio") == [
         "barnacle_trio",
         "barnacle_trio._compat",
+        "barnacle_trio._exports",
         "barnacle_trio._util",
         "barnacle_trio._util.exports",
         "barnacle_trio.epmd",
@@ -150,7 +151,7 @@ def test_type_checkers_see_the_same_names(package):
     [type_checking] = [node for node in tree.body if isinstance(node, ast.If)]
 
     declared = [
-        (statement.module, name)
+        ("." * statement.level + statement.module, name)
         for statement in type_checking.body
         for alias in statement.names
         for name in (NAMES[statement.module] if alias.name == "*" else [alias.name])
@@ -158,7 +159,7 @@ def test_type_checkers_see_the_same_names(package):
 
     assert sorted(name for _, name in declared) == sorted(NAMES[package])
     for source, name in declared:
-        assert getattr(module, name) is getattr(importlib.import_module(source), name)
+        assert getattr(module, name) is getattr(importlib.import_module(source, package), name)
 
 
 @pytest.mark.slow
