@@ -354,6 +354,7 @@ async def test_dict_config_does_not_silence_the_library(write_modules, tmp_path,
         ("", "logging.basicConfig(format='mine: %(message)s')", "mine: "),
         ("log.addHandler(logging.NullHandler())", "logging.info('ignored')", r"\d.* shop: "),
         ("h = logging.StreamHandler(); h.setLevel('ERROR'); log.addHandler(h)", "", r"\d.* shop: "),
+        ("log.addHandler(logging.FileHandler('audit.log'))", "", r"\d.* shop: "),
     ],
 )
 async def test_record_is_printed_once(write_modules, tmp_path, setup, call, prefix):
