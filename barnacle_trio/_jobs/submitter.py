@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Protocol
@@ -219,6 +218,7 @@ class Submitter:
                 job.parent = enclosing_job()
         return job
 
+    @trio.lowlevel.enable_ki_protection
     def add(self, job: PendingJob) -> None:
         """Queue a job. The next call of `step` tries to send it."""
         self._dispatcher.add(job, trio.current_time())
@@ -291,9 +291,9 @@ class Submitter:
                 queue_worker_counts = self._count_members(self._queue_group)
                 if self._has_stand_ins:
                     nodes = {pid.node for pid in queue_worker_counts}
-                    plain_worker_counts = Counter(
-                        pid for pid in plain_worker_counts if pid.node not in nodes
-                    )
+                    plain_worker_counts = {
+                        pid: 1 for pid in plain_worker_counts if pid.node not in nodes
+                    }
                 self._dispatcher.roster.set_members(plain_worker_counts, queue_worker_counts)
                 self._endpoint.wake()
         except trio.ClosedResourceError:
@@ -308,11 +308,11 @@ class Submitter:
                     self._open(pid, NodeName(pid.node.name))
                 self._related_workers = members
 
-    def _count_members(self, group: Any) -> Counter[Pid]:
-        members = self._scope.members(group)
+    def _count_members(self, group: Any) -> dict[Pid, int]:
+        counts = self._scope.counts(group)
         if self._node is None:
-            return Counter(members)
-        return Counter(pid for pid in members if pid.node.name == self._node)
+            return counts
+        return {pid: count for pid, count in counts.items() if pid.node.name == self._node}
 
     @trio.lowlevel.enable_ki_protection
     def step(self) -> None:

@@ -268,8 +268,7 @@ class JobWorker:
     def _join(self, groups: Groups) -> None:
         def join(group: Any, jobs: int) -> None:
             spare = (MAX_SLOT_MEMBERSHIPS - groups.scope(SCOPE).local_memberships) // 2
-            for _ in range(max(1, min(jobs, spare))):
-                groups.join(self._endpoint.inbox, SCOPE, group)
+            groups.join(self._endpoint.inbox, SCOPE, group, count=max(1, min(jobs, spare)))
 
         # Join the job protocol's group first. Otherwise, a submitter could conclude that this
         # worker only answers ordinary gen_server calls.
