@@ -36,6 +36,7 @@ Arguments: TypeAlias = Iterable[Any] | AsyncIterable[Any]
 
 
 @asynccontextmanager
+@trio.lowlevel.enable_ki_protection  # Ctrl-C inside `start_soon` would lose the task.
 async def open_jobs(
     create_feeder: Callable[[], Feeder], arguments: Arguments
 ) -> AsyncIterator[JobResults]:
