@@ -66,6 +66,7 @@ INTENDED_CRASHES = {
     "examples/own_nursery.py": "ZeroDivisionError",
     "examples/supervision_tree.py": "RuntimeError: a ",
     "c7e70e4e:docs/functions.md:90": "KeyError: 'pear'",
+    "37fd152b:docs/guides/running.md:55": "ValueError: garbage",
 }
 """Programs that crash a task on purpose, and the exception whose traceback is logged."""
 
