@@ -28,6 +28,9 @@ async def call_contained(
     If the function leaves cancel scopes open, they are closed. If it leaves nurseries open, they
     are cancelled, but they only close when the task exits. So call this only in a task that was
     started by `run_in_disposable_task`.
+
+    Library code that runs inside this call needs `enable_ki_protection` wherever it starts, parks
+    or wakes a task. Ctrl-C in the middle of that would corrupt Trio's run queue.
     """
     if not trio_internals.CAN_INSPECT_SCOPES:
         return await _call_in_own_scope(name, function, args)

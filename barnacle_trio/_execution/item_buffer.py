@@ -56,6 +56,7 @@ class ItemBuffer:
 
         return self._bytes_put - self._bytes_taken > MAX_BUFFER_BYTES
 
+    @trio.lowlevel.enable_ki_protection
     async def wait_for_space(self) -> None:
         """Let other tasks run, and wait while the buffer is full. This is for Trio producers."""
         await trio.lowlevel.checkpoint()
@@ -69,11 +70,13 @@ class ItemBuffer:
         self._is_finished = True
         self._consumers.unpark_all()
 
+    @trio.lowlevel.enable_ki_protection
     def close(self) -> None:
         """Record that no more items are wanted. The producer should also be cancelled."""
         self.is_closed = True
         self.wake_producer()
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C must not leave a thread's lock held.
     async def take(self) -> tuple[list[bytes], int]:
         """Wait for items, and return a batch of them with its size in bytes.
 

@@ -142,6 +142,7 @@ def _look_up(module: str, name: str) -> Any:
         return None
 
 
+@trio.lowlevel.enable_ki_protection
 async def _call(
     pool: ProcessPool,
     name: str,
@@ -186,6 +187,7 @@ class ProcessExecutor(Executor):
         failure: Failure | None = await call_contained(self.name, self._produce, (args, buffer))
         return failure
 
+    @trio.lowlevel.enable_ki_protection
     async def _produce(self, args: Sequence[Any], buffer: ItemBuffer) -> Failure | None:
         if self._active_streams is None:
             self._active_streams = CapacityLimit(usable_cores(), "cores for its streams")

@@ -76,6 +76,7 @@ class ProcessSubmission(Submission):
             return None
         return call_contained(self._executor.name, self._run)
 
+    @trio.lowlevel.enable_ki_protection
     async def _run(self) -> Any:
         """Borrow a worker process, and run the next call or series of calls in it.
 

@@ -52,6 +52,7 @@ class SharedTasks:
         """Return the number of functions that have not started yet."""
         return len(self._queue)
 
+    @trio.lowlevel.enable_ki_protection
     def add(self, starter: Starter, *, first: bool = False) -> None:
         """Queue a function, to start once all earlier ones have finished or suspended.
 

@@ -204,6 +204,7 @@ class ThreadExecutor(Executor):
         _copy_items(iterable, buffer)
         return None
 
+    @trio.lowlevel.enable_ki_protection
     async def _run_generator_thread(
         self, work: Callable[[Any, ItemBuffer], Any], source: Any, buffer: ItemBuffer
     ) -> Any:
@@ -252,6 +253,7 @@ class ThreadExecutor(Executor):
         limiter = trio.CapacityLimiter(1)
         return await trio.to_thread.run_sync(work, limiter=limiter, thread_name=self.name)
 
+    @trio.lowlevel.enable_ki_protection
     async def _stop_generator_if_cancelled(
         self, buffer: ItemBuffer, has_exited: trio.Event
     ) -> None:

@@ -160,6 +160,7 @@ class ThreadCall:
         with suppress(IndexError):
             self.running.pop().cancel()
 
+    @trio.lowlevel.enable_ki_protection
     async def wait(self) -> Any:
         """Wait until the call is done, and take its result.
 

@@ -46,6 +46,7 @@ class FunctionServer:
         if self._names and self._host.processes.work.drain_started.is_set():
             announce_drain(self._host)
 
+    @trio.lowlevel.enable_ki_protection
     async def serve(
         self,
         functions: Sequence[RemoteFunction[..., Any]],
@@ -91,6 +92,7 @@ class FunctionServer:
         finally:
             self._names.difference_update(names)
 
+    @trio.lowlevel.enable_ki_protection
     async def _serve_one(  # noqa: ASYNC128 - task_status is forwarded
         self, served: Served, ended: trio.Event, *, task_status: trio.TaskStatus[Pid]
     ) -> None:

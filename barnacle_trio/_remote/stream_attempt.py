@@ -56,6 +56,7 @@ class StreamAttempt:
         self._mailbox = Mailbox(self._host.processes, self._inbox, self._host.groups)
         self._inbox.add_waiter(self._on_started, self._is_start)
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C inside `Nursery.start` would lose the task.
     async def submit(self, deadline: float) -> None:
         """Submit the job. At ``deadline``, it is cancelled and the stream fails with a timeout."""
         self._job_scope.deadline = deadline
@@ -116,6 +117,7 @@ class StreamAttempt:
         self._is_settled.set()
         self._until_settled.cancel("the stream has started or failed")
 
+    @trio.lowlevel.enable_ki_protection
     async def _run_job(self, task_status: trio.TaskStatus[None]) -> None:
         task_status.started()
         current_job.set(None)

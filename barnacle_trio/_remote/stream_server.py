@@ -67,6 +67,7 @@ class QueuedStreamServer(StreamServer):
         running = sum(stream.has_started and not stream.ended.is_set() for stream in streams)
         return super().count_idle_streams() - running
 
+    @trio.lowlevel.enable_ki_protection
     async def run_job(self, request: Any) -> Any:
         """Run the generator for one stream to its end.
 

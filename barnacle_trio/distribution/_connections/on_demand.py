@@ -23,6 +23,7 @@ class TaskOnDemand:
         self._sleeping: trio.lowlevel.Task | None = None
         self._ended = trio.Event()
 
+    @trio.lowlevel.enable_ki_protection
     def wake(self) -> None:
         if self._sleeping is not None:
             task, self._sleeping = self._sleeping, None

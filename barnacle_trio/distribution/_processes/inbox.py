@@ -149,6 +149,7 @@ class Inbox:
 
     # -- receiving --------------------------------------------------------------------------------
 
+    @trio.lowlevel.enable_ki_protection
     async def receive(self, match: Match | None = None) -> Any:
         """Implement `Mailbox.receive`."""
         # Check for cancellation on every call, but yield to other tasks only once per batch.

@@ -28,6 +28,7 @@ class PendingReply:
         # Called with the result when it arrives.
         self.wake: Callable[[outcome.Outcome[Any]], object] | None = None
 
+    @trio.lowlevel.enable_ki_protection
     async def wait(self) -> Any:
         """Return the reply, or raise the error with which the call failed."""
         if self.result is not None:
