@@ -92,7 +92,7 @@ jobs:
           "$SCRIPTS/python" -m pytest
 
   full:
-    name: Lint, fuzzing, wheels, all tests and coverage
+    name: Lint, fuzzing, wheels and all tests
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
