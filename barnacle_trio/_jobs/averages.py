@@ -6,7 +6,7 @@ _WEIGHT = 1 / 8  # Of a new sample, as in TCP's estimate of the round-trip time.
 
 
 class MovingAverage:
-    """An exponentially weighted average, which starts at its first sample. Until then, it is 0."""
+    """An exponentially weighted moving average. Its ``value`` is 0 until the first sample."""
 
     __slots__ = ("_weight", "value")
 

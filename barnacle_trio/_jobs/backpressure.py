@@ -19,9 +19,9 @@ MAX_PAUSE_SECONDS = 1.0
 
 
 class Backpressure:
-    """Counts the nested calls of one served function that wait for a worker.
+    """Pauses new calls of a served function while too many of its nested calls wait for workers.
 
-    ``wake`` is called when the function may be able to continue.
+    ``wake`` is called whenever a nested call stops waiting, since that may end the pause.
     """
 
     def __init__(self, wake: Callable[[], object]) -> None:
@@ -30,7 +30,10 @@ class Backpressure:
         self._last_progress = -math.inf
 
     def count_waiting(self, count_slots: Callable[[float], int], change: int) -> None:
-        """Adjust the number of nested calls that wait for the slots that ``count_slots`` counts."""
+        """Add ``change`` to the number of nested calls that wait in one submitter's backlog.
+
+        ``count_slots`` identifies that backlog, and returns how many slots its workers have.
+        """
         self._waiting[count_slots] += change
         if not self._waiting[count_slots]:
             del self._waiting[count_slots]
@@ -42,12 +45,12 @@ class Backpressure:
         self._last_progress = now
 
     def paused_until(self, now: float) -> float | None:
-        """Return when the next top-level call may start, or None if it may start now."""
+        """Return the time until which new top-level calls must wait, or None if they need not."""
         end = self._last_progress + MAX_PAUSE_SECONDS
         if not self._waiting or end <= now:
             return None
 
-        # Calls that no slots are expected to take do not count: pausing would not relieve anyone.
+        # Backlogs for which no slots are counted are ignored: a pause would relieve no worker.
         served = [count_slots for count_slots in self._waiting if count_slots(now)]
         waiting = sum(self._waiting[count_slots] for count_slots in served)
         slots = sum(count_slots(now) for count_slots in served)

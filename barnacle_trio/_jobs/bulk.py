@@ -29,7 +29,7 @@ MAX_BUFFERED_BYTES = 64 * 1024 * 1024
 CHECKPOINT_INTERVAL = 0.002
 # An iterable is logged once it has blocked the event loop for this many seconds in all.
 BLOCKING_WARNING_SECONDS = 0.5
-# Only the elements that take at least this many seconds count towards that.
+# Only items that the iterable needs at least this many seconds to produce count as blocking.
 MIN_BLOCKING_SECONDS = 0.02
 
 Arguments: TypeAlias = Iterable[Any] | AsyncIterable[Any]
@@ -93,7 +93,7 @@ class Feeder:
 
     @property
     def free_capacity(self) -> int:
-        """The number of further jobs that may be submitted now, if they are small."""
+        """How many more jobs may be submitted now, ignoring the limit on buffered bytes."""
         return min(MAX_OPEN_JOBS - self._open_jobs, self._submitter.capacity - len(self._unsent))
 
     async def run(self, arguments: Arguments) -> None:
@@ -219,13 +219,13 @@ class Feeder:
             return
 
     def result_read(self, size: int) -> None:
-        """Record that a result of ``size`` bytes was read, which makes room for more jobs."""
+        """Record that the user has read a result of ``size`` bytes, which frees buffer space."""
         self._open_jobs -= 1
         self._buffered_bytes -= size
         self._notify()
 
     def reader_waits(self) -> None:
-        """Note that a reader has asked for a result, and that none is buffered."""
+        """Record that the user has asked for a result while none was buffered."""
         self._is_reader_waiting = True
         self._notify()
 

@@ -25,7 +25,8 @@ from .timers import Timers
 # must be sent again if the worker returns it.
 MAX_JOB_OFFER_BYTES = 1024
 MAX_CALL_OFFER_BYTES = 65 * 1024
-# The offers in one message. With more, the submitter would be idle while the worker runs them all.
+# The maximum number of offers in one message. With more, the submitter would be idle while the
+# worker runs them all.
 MAX_OFFERED_JOBS = 25
 # A reservation that goes unused costs messages, and may keep a slot idle for a round trip. So if
 # there are more than `FEW_WORKERS`, each waiting job reserves at `RESERVATIONS_PER_JOB` of them,
@@ -45,11 +46,11 @@ LOST_BACKOFF = 2.0
 SHORT_JOB_SECONDS = 0.05
 # Seconds for which jobs wait without any worker before that is reported.
 NO_WORKER_WARNING_DELAY = 3.0
-# The minimum seconds between two searches for such jobs.
+# The minimum number of seconds between two checks for jobs that have no worker.
 NO_WORKER_CHECK_INTERVAL = 0.1
 # While calls wait, workers get a `BacklogReport` at this interval, in seconds.
 REPORT_INTERVAL = 1.0
-# They get one sooner if the time left that they know is wrong by this fraction.
+# A worker gets a report sooner if the deadline that it knows is off by this part of the time left.
 DEADLINE_TOLERANCE = 1 / 8
 
 _NOCONNECTION = Atom("noconnection")
@@ -60,13 +61,13 @@ class DispatcherOutput(Protocol):
     """Carries out the decisions of a `Dispatcher`. No method may call back into the dispatcher."""
 
     def is_discovering(self) -> bool:
-        """Return whether a connected node has yet to say which workers it has."""
+        """Return whether some connected node has not reported its workers yet."""
 
     def send_reserve(self, worker: WorkerLink) -> None:
-        """Tell a worker how many jobs are ready for it. That number is ``worker.reserved``."""
+        """Send a reservation, which tells a worker that ``worker.reserved`` jobs wait for it."""
 
     def send_ahead(self, worker: WorkerLink) -> None:
-        """Tell a worker whether it may send advance grants. That is ``worker.sends_ahead``."""
+        """Tell a worker if it may ask for jobs before it has a slot: ``worker.sends_ahead``."""
 
     def send_backlog(self, worker: WorkerLink, report: BacklogReport) -> None:
         """Tell a worker how many calls are waiting, and how much time they have left."""
@@ -84,15 +85,19 @@ class DispatcherOutput(Protocol):
         """Release the resources, such as the monitor, that belong to a worker that is gone."""
 
     def report_no_worker(self) -> Exception | None:
-        """Handle jobs that have no worker. Return their error, or None to let them wait."""
+        """Called when jobs have waited for some seconds without any worker.
+
+        Return an exception to fail those jobs, or None to let them keep waiting.
+        """
 
 
 class Dispatcher:
     """Queues the jobs of one submitter, and assigns them to workers.
 
     Call `dispatch` after calling any other method, and again at the deadline that it returns.
-    ``is_for_calls`` says that the jobs are the calls of a remote function. ``on_job_end`` gets each
-    job that has ended or was dropped, and whether that happened while it was waiting.
+    ``is_for_calls`` is true if the jobs are calls of a remote function.
+    ``on_job_end(job, was_waiting)`` is called when a job finishes or is cancelled; ``was_waiting``
+    is true if the job was in the backlog then.
     """
 
     def __init__(
@@ -155,7 +160,11 @@ class Dispatcher:
         return jobs
 
     def shed(self, job: PendingJob, error: Exception) -> None:
-        """Fail a job with ``error`` as soon as it is certain that the job has never started."""
+        """Give up on a job that has not started, and fail it with ``error``.
+
+        A job in the backlog fails now. A job at a worker fails only if the worker returns it
+        unstarted. A job that has lost a worker is not affected, because it may have run.
+        """
         if job.losses:
             return
 
@@ -166,7 +175,7 @@ class Dispatcher:
     # -- workers ----------------------------------------------------------------------------------
 
     def granted(self, worker: WorkerLink, grant: ReceivedGrant) -> None:
-        """Take a worker's permission to send jobs."""
+        """Record a worker's request for jobs. The next `dispatch` answers it."""
         self._grants.append((worker, grant))
         self._min_time_left = grant.min_time_left
 
@@ -202,7 +211,7 @@ class Dispatcher:
             self._give_up(job, worker, error)
 
     def lost(self, worker: WorkerLink, attempt: int, error: Exception, now: float) -> None:
-        """Retry or fail a job that its worker could not finish."""
+        """Retry or fail a job that was lost, for example because its worker has disconnected."""
         job = self._end_attempt(worker, attempt)
         if job is not None:
             self._count_loss(job, worker, error, now)
@@ -221,14 +230,18 @@ class Dispatcher:
                 self.backlog.add(job, first=True)
 
     def closing(self, worker: WorkerLink, held: set[int]) -> None:
-        """Stop using a worker that drains or stops, and requeue all but the jobs that it holds."""
+        """Stop sending jobs to a worker that is shutting down.
+
+        ``held`` has the attempt numbers of the jobs that the worker has accepted. Its other jobs
+        return to the backlog.
+        """
         self.roster.set_closing(worker)
         self.returned(worker, [attempt for attempt in worker.attempts if attempt not in held])
 
     def worker_down(
         self, worker: WorkerLink, reason: Any, now: float, *, was_closed_by_us: bool = False
     ) -> None:
-        """Handle the end of the session with a worker, and the loss of all its jobs."""
+        """Handle a worker that has exited or disconnected: retry or fail all jobs that it had."""
         worker.reserved = 0
         worker.report = NO_BACKLOG
         worker.sends_ahead = False
@@ -298,7 +311,11 @@ class Dispatcher:
             self._next_worker_check = None
 
     def _slots_for_backlog(self, now: float) -> int:
-        """Count the slots that `Backpressure` may rely on the waiting jobs to keep busy."""
+        """Return the workers' total slots, which `Backpressure` compares with the backlog.
+
+        Under overload, return 0 if too few waiting jobs have enough time left to fill those slots.
+        Such a backlog must not pause new calls, because only new calls can still finish in time.
+        """
         slots = self.roster.slots
         if self._min_time_left and not self.backlog.can_fill(slots, now + self._min_time_left):
             return 0  # Some slots would go to jobs that are about to time out.
@@ -345,7 +362,7 @@ class Dispatcher:
         return jobs
 
     def _send_without_grants(self, now: float) -> None:
-        """Send jobs to the least busy workers, as long as those seem to have free slots."""
+        """Offer waiting jobs to the least busy workers, while any seems to have a free slot."""
         excluded: set[WorkerLink] = set()
         is_candidate = partial(self._takes_offers, excluded)
         offers: dict[WorkerLink, list[PendingJob]] = {}
@@ -355,8 +372,8 @@ class Dispatcher:
             if job is None or (worker.has_queue and not self._may_offer(job, worker)):
                 excluded.add(worker)
             elif worker.has_queue and self._is_for_calls and not worker.has_replied:
-                # The first reply says whether the worker fits. And a worker that drains before it
-                # has seen the session could not say that the call has not started.
+                # Wait for the worker's first reply, which has its version of the function. Also, a
+                # worker that drains before it has opened the session could not return the call.
                 excluded.add(worker)
                 self._reserve([worker], now)
             else:
@@ -384,7 +401,11 @@ class Dispatcher:
         return len(worker.attempts) < worker.slots
 
     def _reserve_at_some(self, now: float) -> float:
-        """Reserve at more workers the longer jobs wait. Return when to add the next ones."""
+        """Send reservations for the waiting jobs, and return when to call this again.
+
+        If there are many workers, only a few get a reservation at first. More are added the longer
+        the jobs wait.
+        """
         available = self.roster.available
         wanted = RESERVATIONS_PER_JOB * self.backlog.length
         if len(available) > max(wanted, FEW_WORKERS):
@@ -417,6 +438,7 @@ class Dispatcher:
                 self._output.send_reserve(worker)
 
     def _demand(self, worker: WorkerLink, now: float) -> int:
+        """Return how many waiting jobs to announce in a reservation at ``worker``."""
         if not worker.has_queue or not worker.slots or not self.backlog.length:
             return 0
 
@@ -424,7 +446,10 @@ class Dispatcher:
         return self.backlog.count_for(worker, limit, self._routing.filter_for(worker, now))
 
     def _describe_demand(self, worker: WorkerLink, deadline: float, now: float) -> None:
-        """Tell a worker what has changed about the waiting calls, other than their number."""
+        """Tell a worker the backlog's latest deadline, and whether its jobs may be sent ahead.
+
+        Nothing is sent if what the worker knows is still accurate enough.
+        """
         if worker.sends_ahead != self.backlog.may_go_ahead:
             worker.sends_ahead = not worker.sends_ahead
             self._output.send_ahead(worker)
@@ -434,7 +459,7 @@ class Dispatcher:
             self._send_report(worker, self.backlog.report(now))
 
     def report_backlog(self, now: float) -> None:
-        """Let workers show the length of the backlog."""
+        """Send the backlog's length and age to the workers, which show them in their statistics."""
         self._next_report = math.inf
         report = self.backlog.report(now)
         for worker in self.roster.available:
@@ -461,7 +486,10 @@ class Dispatcher:
         job.owner.job_sent(job)
 
     def _end_attempt(self, worker: WorkerLink, attempt: int) -> PendingJob | None:
-        """End an attempt and return its job. Return None if the attempt has already ended."""
+        """Remove the job with this attempt number from ``worker``'s jobs, and return it.
+
+        Return None if the attempt has already ended, for example by a cancellation.
+        """
         job = worker.attempts.pop(attempt, None)
         if job is not None:
             job.worker = None
@@ -540,7 +568,7 @@ class Dispatcher:
 
 
 def _group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
-    """Divide jobs into messages that every node accepts. A larger job gets its own."""
+    """Split jobs into groups that each fit into one message. A large job is a group by itself."""
     groups: list[list[PendingJob]] = []
     free_bytes = 0
     for job in jobs:

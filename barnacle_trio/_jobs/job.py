@@ -62,10 +62,10 @@ class Job(Generic[Result]):
 
 
 def take_result(job: Job[Result]) -> Result:
-    """Like `Job.result`, for a job that is not needed afterwards.
+    """Return a job's result or raise its error, and remove the error from the job.
 
-    The job forgets its error. Otherwise, the two would form a cycle through the traceback, which
-    keeps the caller's arguments in memory.
+    Otherwise, the job and the error would form a reference cycle through the traceback, which keeps
+    the caller's arguments in memory.
     """
     try:
         return job.result

@@ -25,7 +25,7 @@ class RetryPolicy(NamedTuple):
 
 
 class JobOwner(Protocol):
-    """A caller that waits for jobs. No method may call back into the dispatcher."""
+    """Is notified about the jobs that it has submitted. No method may call into the dispatcher."""
 
     def job_sent(self, job: PendingJob) -> None:
         """Called when one of this owner's jobs has been sent to a worker."""
@@ -36,16 +36,17 @@ class JobOwner(Protocol):
 
 @dataclass(eq=False, slots=True)
 class PendingJob:
-    """A job that has no final result yet."""
+    """A submitter's record of a job that is waiting, or that is at a worker."""
 
     owner: JobOwner
     lane: object  # The job's lane in the `Backlog`.
     argument: Any
     payload: Payload  # The encoded argument.
     policy: RetryPolicy
-    shape: Hashable = None  # Jobs with equal shapes fit the same workers; see `WorkerLink.fit`.
+    # Which arguments a call passes. Jobs with equal shapes can run on the same workers.
+    shape: Hashable = None
     parent: FunctionCall | None = None  # The running call that waits for this one.
-    backpressure: Backpressure | None = None  # Of that call's function.
+    backpressure: Backpressure | None = None  # That of the parent's function.
     deadline: float = math.inf  # When the result will be too late for its owner.
 
     queued_at: float = 0.0
@@ -53,8 +54,8 @@ class PendingJob:
     losses: int = 0
     last_loss: Exception | None = None
     shed_error: Exception | None = None  # The job fails with this if it is returned unstarted.
-    needs_grant: bool = False
-    may_go_ahead: bool = False  # See `pipeline.py`. It must not change while the job waits.
+    needs_grant: bool = False  # Whether it was returned once, and so must not be offered again.
+    may_go_ahead: bool = False  # Whether it may be sent ahead. Constant while the job waits.
     is_retry: bool = False
     last_worker: WorkerLink | None = None  # Where the attempt before a retry ran.
 
@@ -65,12 +66,12 @@ class PendingJob:
     timer: int = 0  # For `RetryPolicy.timeout`.
 
     def effective_deadline(self) -> float:
-        """Return the deadline by which the job is scheduled: its own, or else its parent's."""
+        """Return the job's deadline, or that of the call that waits for it, if that is earlier."""
         return self.deadline if self.parent is None else min(self.deadline, self.parent.deadline)
 
 
 class Fit(Enum):
-    """How well a worker's version of a function suits a job."""
+    """Whether a worker can run a job, given that its version of the function may be different."""
 
     GOOD = auto()
     STANDBY = auto()  # It can run the job, but might be a different function of the same name.
@@ -78,7 +79,7 @@ class Fit(Enum):
 
 
 class ReceivedGrant(NamedTuple):
-    """A worker's permission to send jobs."""
+    """A grant as the submitter sees it: a worker's request for up to ``max_jobs`` jobs."""
 
     number: int
     max_jobs: int
@@ -100,7 +101,7 @@ class WorkerLink:
     slots: int = 0  # Zero if the worker has left the group, or is closing.
     capacity: int = 0  # How many jobs the worker takes at once: slots times jobs per grant.
     max_bytes: int = SHARED_MESSAGE_BYTES  # The largest argument that it is known to accept.
-    # Takes the shape of a job. It is None if the worker is not known to differ from the submitter.
+    # Rates the worker for a job's shape. None if its function is not known to differ from ours.
     fit: Callable[[Hashable], Fit] | None = None
 
     backoff_until: float = -math.inf

@@ -17,7 +17,11 @@ MIN_IDLE_FRACTION = 0.1
 
 
 def window_size(*, slots: int, turn_size: int, run_time: float, round_trip: float) -> int:
-    """Return how many calls must be requested in advance to keep all slots busy."""
+    """Return how many calls a worker should have sent ahead, so that its slots never idle.
+
+    ``turn_size`` is the number of calls in a turn, ``run_time`` the seconds for one call, and
+    ``round_trip`` the seconds from sending a grant to receiving its calls.
+    """
     if not run_time or round_trip <= MIN_IDLE_FRACTION * run_time * turn_size:
         return 0
 

@@ -1,4 +1,4 @@
-"""Lets a worker pass for a gen_server: ordinary calls become jobs, and ``sys`` can inspect it."""
+"""Lets a worker act as a gen_server: ordinary calls become jobs, and ``sys`` can inspect it."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ class _Demonitored(NamedTuple):
 
 
 class PlainCalls:
-    """Handles the messages that a worker gets outside the job protocol.
+    """Turns ordinary gen_server calls to a worker into jobs, and replies with their results.
 
-    ``cancel`` stops a job, whether it is queued or running. ``get_state`` answers ``sys``.
+    ``cancel`` stops a job, whether it is queued or running. ``get_state`` returns the state that
+    Erlang's debugging module ``sys`` shows for the worker.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class PlainCalls:
                     self._handle_system_call(_Caller(self, pid, tag), request)
 
     def answer(self, caller: _Caller, request: JobRequest, reply: Any) -> None:
-        """Reply to the call for which ``request`` stands."""
+        """Send ``reply`` to a gen_server caller, and forget the job that its call created."""
         sharing_ref = self._requests.get(request.key)
         if sharing_ref is not None:
             sharing_ref.discard(request)
@@ -131,7 +132,7 @@ class PlainCalls:
 
 @dataclass(eq=False, slots=True)
 class _Caller:
-    """The process that made one call. It is the `RequestOwner` of that call's job."""
+    """The sender of one gen_server call. As the job's `RequestOwner`, it gets the outcome."""
 
     calls: PlainCalls
     pid: Pid

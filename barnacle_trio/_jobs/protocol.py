@@ -87,14 +87,17 @@ class BacklogReport(NamedTuple):
     abandoned: int  # How many jobs were ever given up before a worker took them.
 
     def to_command(self, now: float) -> tuple[Any, ...]:
-        """Return the command ``backlog``. It has durations, because nodes share no clock."""
+        """Return the report as a ``backlog`` message.
+
+        Times are sent relative to ``now``, because nodes do not share a clock.
+        """
         time_left = INFINITY if self.deadline == math.inf else milliseconds(self.deadline - now)
         age = milliseconds(now - self.waiting_since)
         return BACKLOG, self.length, age, time_left, self.abandoned
 
     @staticmethod
     def from_command(command: tuple[Any, ...], now: float) -> BacklogReport | None:
-        """Read the command ``backlog``. Return None if it is malformed."""
+        """Parse a ``backlog`` message. Return None if it is malformed."""
         match command:
             case (_, int(length), int(age), time_left, int(abandoned)):
                 return BacklogReport(
@@ -116,17 +119,17 @@ def bounded(number: int) -> int:
 
 
 def milliseconds(duration: float) -> int:
-    """Convert seconds to a duration in a message."""
+    """Convert seconds to the whole, non-negative milliseconds that messages use."""
     return round(max(0.0, min(duration * 1000, MAX_NUMBER)))
 
 
 def seconds(duration: int) -> float:
-    """Convert a duration in a message to seconds."""
+    """Convert the milliseconds in a peer's message to seconds."""
     return bounded(duration) / 1000
 
 
 def deadline(time_left: Any, now: float) -> float:
-    """Convert the time left in a message, which may be ``infinity``, to a deadline."""
+    """Convert a message's remaining milliseconds, or ``infinity``, to a time on the local clock."""
     return now + seconds(time_left) if type(time_left) is int else math.inf
 
 
@@ -160,7 +163,7 @@ def open_envelope(message: Any) -> tuple[Pid, tuple[Any, ...]] | None:
 
 
 def encode_payload(term: Any, limits: Limits) -> Payload:
-    """Encode an argument or a result. Large `bytes` in it are immutable, so they are not copied."""
+    """Encode a job's argument or result. Large `bytes` in it are referenced, not copied."""
     payload = encode_bare(term, limits=limits, head=ETF_VERSION)
     if type(payload) is EncodedParts and len(payload) < MIN_PART_BYTES * len(payload.parts):
         return bytes(payload)
@@ -168,9 +171,10 @@ def encode_payload(term: Any, limits: Limits) -> Payload:
 
 
 def pack_payload(payload: Payload, *, may_split: bool) -> Any:
-    """Return the term that carries a payload in a message: a binary, or a list of three.
+    """Return the Erlang term that carries an encoded argument or result in a message.
 
-    The receiver gets the large binary in the middle of such a list without copying it.
+    That is usually one binary. With ``may_split``, a payload that contains a large binary becomes
+    ``[before, binary, after]``, so that the receiver can use that binary without copying it.
     """
     if isinstance(payload, bytes):
         return payload
@@ -190,7 +194,10 @@ def packed_size(packed: Any) -> int | None:
 
 
 def decode_payload(packed: Any, limits: Limits) -> Any:
-    """Decode a well-formed term from `pack_payload`. This can raise `DecodeError`."""
+    """Decode the argument or result in a term from `pack_payload`, or raise `DecodeError`.
+
+    The term must have passed `packed_size`.
+    """
     if type(packed) is bytes:
         return decode(packed, limits=limits)
     before, binary, after = packed
@@ -198,7 +205,10 @@ def decode_payload(packed: Any, limits: Limits) -> Any:
 
 
 def payload_term(payload: Payload) -> Encoded:
-    """Return the term in a payload, for a gen_server call or reply, which carries it directly."""
+    """Wrap an encoded argument or result so that it is embedded in a message as a term.
+
+    A gen_server call or reply carries the value itself, not a binary with its encoding.
+    """
     return Encoded(bytes(payload)[1:])
 
 

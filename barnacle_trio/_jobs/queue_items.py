@@ -10,7 +10,7 @@ from .protocol import Level
 
 
 class Lane(NamedTuple):
-    """The key of a lane in the worker's queue. All submitters in one lane take turns as one."""
+    """Identifies a lane of the worker's queue. Submitters with the same node and level share it."""
 
     node: str
     level: Level
@@ -18,14 +18,14 @@ class Lane(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Reservation:
-    """A submitter's standing request to be granted a slot whenever it has jobs ready."""
+    """A submitter's position in the worker's queue, with the number of its waiting jobs."""
 
     lane: Lane
     owner: Any
     demand: int = 0  # The number of the submitter's ready jobs that no grant covers yet.
     grants: dict[int, Grant] = field(default_factory=dict)  # Unanswered, by `Grant.number`.
-    deadline: float = math.inf  # When the freshest of these jobs will have timed out.
-    overdue: int = 0  # How many of these grants have timed out.
+    deadline: float = math.inf  # The latest deadline of the submitter's waiting jobs.
+    overdue: int = 0  # How many of the unanswered grants have timed out.
 
     # See `pipeline.py`.
     granted_ahead: int = 0  # The number of jobs that unanswered advance grants cover.
@@ -34,10 +34,10 @@ class Reservation:
 
 @dataclass(eq=False, slots=True)
 class Grant:
-    """A worker's permission for a submitter to send up to ``max_jobs`` jobs.
+    """A worker's request that a submitter send up to ``max_jobs`` jobs.
 
-    ``turn`` is the turn that will run those jobs, or None once the grant has timed out. An
-    advance grant never has a turn.
+    ``turn`` keeps a slot for those jobs. It is None once the grant has timed out, and also if the
+    jobs are to be sent ahead of a free slot (``is_advance``).
     """
 
     number: int
@@ -49,7 +49,7 @@ class Grant:
 
 @dataclass(eq=False, slots=True)
 class JobRequest:
-    """A job whose argument has arrived. ``owner`` and ``key`` say where its result goes."""
+    """A job that a worker has received. Its result goes to ``owner``, which knows it by ``key``."""
 
     lane: Lane
     owner: Any
@@ -59,7 +59,7 @@ class JobRequest:
     deadline: float | None = None  # When its result will be too late, if its submitter has said so.
     alone: bool = False  # Whether it must not be part of a batch.
     arrival: Arrival | None = None  # Set while it waits for a slot.
-    turn: Turn | None = None  # Set once it has one.
+    turn: Turn | None = None  # Set once it has a slot.
     is_cancelled: bool = False
 
 
@@ -69,9 +69,9 @@ class Arrival:
 
     lane: Lane
     requests: dict[JobRequest, None]
-    timer: int = 0  # It returns the jobs to their submitter.
+    timer: int = 0  # When it expires, the jobs are returned to their submitter.
     sent_ahead_for: Reservation | None = None  # Set if the jobs answer an advance grant.
-    deadline: ClassVar[float] = math.inf  # They have come this far, so they keep their turn.
+    deadline: ClassVar[float] = math.inf  # Jobs that have arrived are never passed over.
 
 
 @dataclass(eq=False, slots=True)
@@ -87,7 +87,7 @@ class Turn:
     requests: list[JobRequest] = field(default_factory=list)
     granted_at: float | None = None
     started_at: float = 0.0
-    timer: int = 0  # It ends the wait for the grants, and later limits the turn's duration.
+    timer: int = 0  # First the timeout of its grants, then the limit on its duration.
     is_cut_short: bool = False  # Whether one of its jobs was cancelled.
     is_suspended: bool = False
     withholds_slot: bool = False  # Whether only `Level.LOCKED` jobs may use its freed slot.

@@ -12,15 +12,15 @@ from .pending import WorkerLink
 
 
 class Roster:
-    """The workers of one submitter.
+    """The workers that one submitter knows, and a cached summary of the available ones.
 
-    The attributes other than ``workers`` are a summary, so that the cost of a call does not grow
-    with the number of workers. Call `update` if it `is_stale`, and at ``next_return``.
+    With the cache, the cost of a call does not grow with the number of workers. Call `update` when
+    ``is_stale`` is true, and at the time ``next_return``.
 
     Attributes:
       available: the workers that have slots, and no backoff.
       slots: the sum of their slots.
-      capacity: how many jobs they take at once.
+      capacity: how many jobs they can accept at a time.
       next_return: when the first backoff ends.
     """
 
@@ -31,7 +31,7 @@ class Roster:
         self.capacity = 0
         self.next_return = math.inf
         self.is_stale = False
-        self._responsive: list[WorkerLink] = []  # Those that may get jobs without asking for them.
+        self._responsive: list[WorkerLink] = []  # The workers that may get offers.
 
     def set_members(self, plain: Mapping[Pid, int], queued: Mapping[Pid, int]) -> None:
         """Update the known workers from the two ``pg`` groups that workers join.
@@ -59,24 +59,27 @@ class Roster:
                 worker.slots = slots
 
     def set_capacity(self, worker: WorkerLink, capacity: int) -> None:
-        """Record how many jobs a worker takes at once."""
+        """Record how many jobs a worker can accept at a time, and update the total."""
         if capacity != worker.capacity and worker in self.available:
             self.capacity += max(worker.slots, capacity) - max(worker.slots, worker.capacity)
         worker.capacity = capacity
 
     def set_closing(self, worker: WorkerLink) -> None:
-        """Record that a worker starts no more jobs."""
+        """Record that a worker is shutting down, and so accepts no more jobs."""
         worker.is_closing = True
         worker.slots = 0
         self.is_stale = True
 
     def back_off(self, worker: WorkerLink, until: float) -> None:
-        """Make a worker unavailable for a while."""
+        """Make a worker unavailable until the time ``until``."""
         worker.backoff_until = max(worker.backoff_until, until)
         self.is_stale = True
 
     def update(self, now: float, is_silent: Callable[[WorkerLink], bool]) -> list[WorkerLink]:
-        """Renew the summary. Remove the workers that are gone, and return them."""
+        """Recompute which workers are available. Remove the workers that are gone, and return them.
+
+        ``is_silent`` returns whether a worker's node has stopped responding.
+        """
         self.is_stale = False
         self.next_return = math.inf
         self.available = []
@@ -96,16 +99,19 @@ class Roster:
         self.slots = sum(worker.slots for worker in self.available)
         self.capacity = sum(max(worker.slots, worker.capacity) for worker in self.available)
 
-        # A silent worker gets a job only by granting a turn. One that cannot grant turns gets jobs
-        # if all workers are silent.
+        # An unresponsive worker gets no offers, only the jobs that it asks for. A gen_server cannot
+        # ask, so it gets jobs if all workers are unresponsive.
         responsive = [worker for worker in self.available if not is_silent(worker)]
         self._responsive = responsive or [w for w in self.available if not w.has_queue]
         if len(responsive) < len(self.available):
-            self.is_stale = True  # Nothing announces the end of a silence.
+            self.is_stale = True  # No event says that a worker responds again, so keep polling.
         return gone
 
     def least_busy(self, is_candidate: Callable[[WorkerLink], bool]) -> WorkerLink | None:
-        """Return the responsive candidate that has the fewest of our jobs for each slot."""
+        """Return the worker that has the fewest of this submitter's jobs per slot, if there is one.
+
+        Workers that are unresponsive, or that fail ``is_candidate``, are skipped.
+        """
         workers = self._responsive
         if len(workers) > 1:  # Otherwise, all submitters would prefer the same worker.
             start = random.randrange(len(workers))

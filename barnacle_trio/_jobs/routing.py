@@ -12,16 +12,16 @@ from .pending import Fit, WorkerLink
 
 # A worker is unresponsive once its node has not answered a probe for this many seconds.
 UNRESPONSIVE_SECONDS = 1.0
-# The same for a worker at which a job has timed out.
+# The shorter limit for a worker at which a job has timed out.
 SUSPECT_UNRESPONSIVE_SECONDS = 0.1
 # Seconds between the probes of a worker whose failure would let a standby worker take over.
 PROBE_INTERVAL = 0.1
 
 
 class Routing:
-    """Keeps jobs away from workers that are silent, or that have an unsuitable function.
+    """Keeps jobs away from workers that are unresponsive, or have an incompatible function.
 
-    ``is_discovering`` returns whether a connected node has yet to say which workers it has.
+    ``is_discovering`` returns whether some connected node has not reported its workers yet.
     """
 
     def __init__(
@@ -36,21 +36,34 @@ class Routing:
         self.recheck_at = math.inf  # When a worker might take a job that it was denied.
 
     def suspect(self, worker: WorkerLink) -> None:
-        """Record that a worker did not finish a job in time, and probe its node."""
+        """Mark a worker as possibly frozen, and send its node a probe.
+
+        This is called when a job has timed out or was cancelled at that worker.
+        """
         worker.is_suspect = True
         self._connections.probe(worker.node)
 
     def is_silent(self, worker: WorkerLink) -> bool:
-        """Return whether a worker's node has not replied since `suspect` was called."""
+        """Return whether a worker was marked by `suspect`, and its node has not responded since."""
         if worker.is_suspect and self._connections.unanswered_since(worker.node) is None:
             worker.is_suspect = False
         return worker.is_suspect
 
     def filter_for(self, worker: WorkerLink, now: float) -> Callable[[Hashable], bool] | None:
-        """Return a test for the shapes of the jobs that a worker may get, or None for all jobs."""
+        """Return a predicate that says whether ``worker`` may get a job, given the job's ``shape``.
+
+        The shape describes which arguments a call passes, which matters if the worker has another
+        version of the function. Return None if the worker may get every job.
+        """
         return None if worker.fit is None else partial(self._may_take, worker, now)
 
     def _may_take(self, worker: WorkerLink, now: float, shape: Hashable) -> bool:
+        """Return whether ``worker`` may get a job, given how well the other workers suit that job.
+
+        A worker that might have an unrelated function gets the job only if no suitable worker is
+        usable. A worker that cannot run it gets it only if none can, so that the call fails with an
+        explanation.
+        """
         fit = worker.fit_for(shape)
         if fit is Fit.GOOD:
             return True

@@ -31,19 +31,24 @@ _NO_METADATA: dict[Atom, Any] = {}
 
 
 class ServedDeclaration(Protocol):
-    """Describes a worker's function to the submitters that describe their version of it."""
+    """The worker's version of a remote function. ``term`` is what is sent to submitters."""
 
     @property
     def term(self) -> Any: ...
 
     def adapter_for(self, caller_term: Any) -> Callable[[Any], Any] | None:
-        """Return a function that adapts the arguments of such a submitter, if they need that."""
+        """Return a function that adapts a job's argument from the caller's version to this one.
+
+        ``caller_term`` is the declaration that the caller has sent. Return None if its arguments
+        need no change.
+        """
 
 
 class Sessions:
-    """The sessions of one worker. ``cancel`` stops a job, whether it is queued or running.
+    """Keeps a `SubmitterSession` for each submitter that talks to one worker.
 
-    ``on_backlog`` is `WorkerObserver.backlog_reported`.
+    ``cancel`` stops a job, whether it is queued or running. ``on_backlog`` is called with each
+    report that a submitter sends about its waiting jobs.
     """
 
     def __init__(
@@ -68,7 +73,7 @@ class Sessions:
         return iter(self._by_pid.values())
 
     def handle_command(self, sender: Pid, command: tuple[Any, ...], now: float) -> None:
-        """Handle a submitter's message. Without a session, only ``open`` has an effect."""
+        """Handle a message from a submitter. All are ignored until it has sent ``open``."""
         session = self._by_pid.get(sender)
         match command:
             case (protocol.OPEN, dict(options)):
@@ -189,7 +194,11 @@ class SubmitterSession:
             self._scheduler.offer(requests, now)
 
     def _accept(self, entry: Any, now: float) -> JobRequest | None:
-        """Return the request for a job that has arrived, or None if the job cannot run."""
+        """Decode one job of a ``run`` message, and register it in this session.
+
+        Return None if the entry is malformed, or if a limit was exceeded. In the second case, the
+        submitter is told that the job was lost.
+        """
         if type(entry) is not tuple or len(entry) != 3:
             return None
         key, payload, metadata = entry
@@ -244,9 +253,10 @@ class SubmitterSession:
             self.send(event)
 
     def announce_closing(self) -> None:
-        """Tell the submitter that jobs on their way here will not start, so that it resends them.
+        """Tell the submitter that this worker accepts no more jobs, and which of its jobs it has.
 
-        All buffered results must have been sent, or their jobs would count as not started.
+        The submitter sends all its other jobs elsewhere. So buffered results must be sent first, or
+        their finished jobs would run again.
         """
         self.send((protocol.CLOSING, list(self.requests)))
 

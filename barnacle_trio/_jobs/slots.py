@@ -1,4 +1,4 @@
-"""A running job, as the jobs that it submits see it. It gives up its slot while it waits."""
+"""Lets a running job give up its slot while it waits for the nested jobs that it submits."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from .queue_items import JobRequest
 
 
 class FunctionCall(RunningCall):
-    """One call of the job function: a single job, or a batch.
+    """One running call of a worker's function, for a single job or for a batch.
 
-    The last argument of ``release_slot`` and ``reacquire_slot`` says whether the task holds a lock.
+    The call uses ``release_slot`` and ``reacquire_slot`` to give up its slot while it waits for
+    nested jobs. Their last argument says whether the waiting task holds a cluster-wide lock.
     """
 
     __slots__ = ("is_over", "loop_thread", "reacquire_slot", "release_slot", "requests")
@@ -46,9 +47,10 @@ class FunctionCall(RunningCall):
 
     @property
     def deadline(self) -> float:
-        """When the result will be too late. Nested calls inherit this.
+        """The time after which no submitter needs this call's result. Nested calls inherit it.
 
-        It is infinite once nobody waits for the result, so that a shielded clean-up gets its turn.
+        It is infinite once the call has ended or was cancelled. Otherwise, an overloaded worker
+        would pass over the nested calls that a shielded clean-up makes.
         """
         deadlines = (r.deadline or math.inf for r in self.requests if not r.is_cancelled)
         return math.inf if self.is_over else max(deadlines, default=math.inf)
@@ -66,8 +68,9 @@ current_job: ContextVar[FunctionCall | None] = ContextVar("current job", default
 def enclosing_job() -> FunctionCall | None:
     """Return the running job to which the current task belongs, if any.
 
-    A plain function may run an event loop of its own. Its tasks inherit `current_job`, but they
-    submit to other nodes, and must not touch the job's worker from their thread.
+    A sync function may run an event loop of its own in its thread. The tasks of that loop inherit
+    `current_job`, but get None here: they belong to another `Node`, and must not touch the job's
+    worker from their thread.
     """
     job = current_job.get()
     if job is None or job.is_over or job.loop_thread != get_ident():

@@ -52,19 +52,26 @@ _NO_LIMITS = Limits(max_bytes=2**40, max_elements=2**40)
 
 
 def retry_policy(timeout: float, retries: int) -> RetryPolicy:
-    """Validate the ``timeout`` and ``retries`` of a job."""
+    """Validate the ``timeout`` and ``retries`` of a job, and return them as a `RetryPolicy`."""
     check_seconds("timeout", timeout)
     check_count("retries", retries, minimum=0)
     return RetryPolicy(timeout, retries)
 
 
 class PlainWorkers(Protocol):
-    """The members of a ``pg`` group that stand in for workers on nodes that have no job worker."""
+    """A substitute for job workers, which a submitter uses on nodes that have none.
+
+    The members of the process group ``group`` are treated as workers, and `call` is used to send a
+    job to one of them.
+    """
 
     group: Any
 
     async def call(self, pid: Pid, argument: Any, /) -> Any:
-        """Offer a job to a member. Return what a worker would reply to a gen_server call."""
+        """Offer a job to the process ``pid``. Return ``{ok, Result}`` or ``{error, Reason}``.
+
+        The reason ``busy`` leaves the job in the backlog.
+        """
 
 
 class SubmittedDeclaration(Protocol):
@@ -75,10 +82,18 @@ class SubmittedDeclaration(Protocol):
 
     @property
     def related_name(self) -> str:
-        """The workers for this job name are asked for their declarations too, but get no jobs."""
+        """The job name that the function would have if it were a generator, or if it were not.
+
+        Workers with that name get no jobs. Their declarations are fetched so that error messages
+        can explain the mismatch.
+        """
 
     def compare(self, worker: Pid, worker_term: Any) -> Callable[[Any], Fit] | None:
-        """Take a worker's declaration, and return the `WorkerLink.fit` of that worker."""
+        """Record the declaration that a worker has sent, and compare it with the caller's.
+
+        Return a function that rates the worker for a `PendingJob.shape`, or None if the worker can
+        run every call.
+        """
 
 
 class _SingleJob:
@@ -99,10 +114,14 @@ class _SingleJob:
 class Submitter:
     """Sends the jobs with one name and nesting level to workers, until its node is closed.
 
-    If ``node`` is given, only the workers on that node get jobs. ``on_no_worker`` replaces the
-    warning that jobs have waited for some seconds without any worker. If it returns an exception,
-    those jobs fail with it. With a ``declaration``, the jobs are calls of a remote function.
-    ``on_wait`` learns when each job's wait began and ended, and whether the job was abandoned.
+    If ``node`` is given, only the workers on that node get jobs. With a ``declaration``, the jobs
+    are calls of a remote function.
+
+    ``on_no_worker`` is called, instead of logging a warning, when jobs have waited for some seconds
+    without any worker. If it returns an exception, those jobs fail with it.
+
+    ``on_wait(start, end, was_abandoned)`` is called when a job ends, with the times between which
+    it waited for a worker, and whether it was given up while it waited.
     """
 
     def __init__(
@@ -163,7 +182,7 @@ class Submitter:
 
     @property
     def capacity(self) -> int:
-        """The number of jobs that the workers can accept at once, summed over all their slots."""
+        """The number of jobs that all available workers together can accept at a time."""
         return self._dispatcher.roster.capacity
 
     @property
@@ -173,19 +192,19 @@ class Submitter:
 
     @property
     def slots(self) -> int:
-        """The number of jobs that fill the slots and batches of all workers."""
+        """The total number of slots of the available workers, times their batch sizes."""
         return self._dispatcher.roster.slots
 
     def backlog_report(self) -> BacklogReport:
-        """Describe the waiting jobs."""
+        """Return the number of waiting jobs, their age and their latest deadline."""
         return self._dispatcher.backlog.report(trio.current_time())
 
     def report_now(self) -> None:
-        """Tell the workers what they do not know yet about waiting and abandoned jobs."""
+        """Send the workers a report about the backlog now, instead of at the next interval."""
         self._dispatcher.report_backlog(trio.current_time())
 
     async def run(self, argument: Any, policy: RetryPolicy) -> Job:
-        """Run one job."""
+        """Submit one job, and return it when it has finished. If cancelled, cancel the job."""
         await trio.lowlevel.checkpoint_if_cancelled()
         caller = _SingleJob()
         job = self.create_job(caller, None, argument, policy)
@@ -225,7 +244,10 @@ class Submitter:
         self._endpoint.wake()
 
     def submit(self, job: PendingJob) -> None:
-        """Queue a job. Send it immediately if it is the only one, or else soon, with others."""
+        """Queue a job, and try to send it immediately if no other job is unfinished.
+
+        Otherwise, it is left to the next `step`, so that several jobs can share a message.
+        """
         if self._dispatcher.submitted or self._dispatcher.backlog.length:
             self.add(job)
         else:
@@ -233,12 +255,12 @@ class Submitter:
             self.step()
 
     def shed(self, job: PendingJob, error: Exception) -> None:
-        """Fail a job with ``error`` as soon as it is certain that the job has never started."""
+        """Fail a job with ``error`` if it is still waiting, or once it is returned unstarted."""
         self._dispatcher.shed(job, error)
         self._endpoint.wake()
 
     def shed_waiting(self, error: Exception) -> None:
-        """Like `shed`, for all jobs that are waiting. Each gets a copy of ``error``."""
+        """Call `shed` for every job in the backlog, each with its own copy of ``error``."""
         for job in list(self._dispatcher.backlog):
             self.shed(job, copy_exception(error))
 

@@ -12,7 +12,9 @@ MAX_EXTRA_CANCELLED = 100
 
 
 class Timers:
-    """Functions that are to be called at given times. The owner reads the clock and sleeps.
+    """A set of callbacks, each to be called at a given time.
+
+    This class has no task and reads no clock. Its user must call `run_expired` in time.
 
     Attributes:
       next_deadline: when to call `run_expired`. No timer expires earlier.
@@ -25,7 +27,7 @@ class Timers:
         self._numbers = itertools.count(1)
 
     def add(self, deadline: float, function: Callable[[], object]) -> int:
-        """Start a timer, and return its number, which is never 0."""
+        """Schedule ``function`` for ``deadline``. Return a nonzero number to pass to `cancel`."""
         if len(self._heap) > 2 * len(self._functions) + MAX_EXTRA_CANCELLED:
             self._heap = sorted(entry for entry in self._heap if entry[1] in self._functions)
 
@@ -37,7 +39,7 @@ class Timers:
         return number
 
     def cancel(self, number: int) -> bool:
-        """Stop a timer, and return whether it was running."""
+        """Cancel a timer. Return False if it has already expired or been cancelled."""
         return self._functions.pop(number, None) is not None
 
     def run_expired(self, now: float) -> float:

@@ -14,10 +14,11 @@ SERIAL_STREAK = 100
 
 
 class TurnSize:
-    """Learns from finished turns how many jobs the next one should have.
+    """Adapts the number of jobs per turn, ``jobs``, so that a turn takes a few milliseconds.
 
-    A function is *serial* if it runs in the event loop and never waits. Its jobs cannot overlap, so
-    spreading them over many slots would only cost messages.
+    It also detects whether the function is *serial*: async, but never blocking in an ``await``. The
+    jobs of such a function cannot overlap, so spreading them over many slots would only cost
+    messages.
     """
 
     def __init__(self, jobs: int) -> None:
@@ -26,14 +27,18 @@ class TurnSize:
         self._jobs_without_wait = 0
 
     def record_wait(self) -> None:
-        """Record that a job in the event loop has begun to wait."""
+        """Record that an async job has blocked in an ``await``, so the function is not serial."""
         if self.is_serial:
             self.jobs = 1
         self.is_serial = False
         self._jobs_without_wait = 0
 
     def record_turn(self, turn: Turn, completed: int, run_time: float, used_slots: int) -> None:
-        """Take a finished turn, which has kept its slot for ``run_time`` seconds per job."""
+        """Adjust the size of future turns after a turn has finished ``completed`` jobs.
+
+        ``run_time`` is the turn's duration in seconds, divided by ``completed``. ``used_slots`` is
+        the number of slots that were in use, including its own.
+        """
         self._jobs_without_wait = self._jobs_without_wait + completed if turn.is_serial else 0
         self.is_serial = self._jobs_without_wait >= SERIAL_STREAK
 

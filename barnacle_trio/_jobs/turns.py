@@ -23,7 +23,7 @@ class TurnOutput(Protocol):
     """The methods of the worker that a `RunningTurn` calls to report its progress."""
 
     def count_running(self, change: int) -> None:
-        """Adjust the number of running jobs."""
+        """Add ``change``, which may be negative, to the worker's count of running jobs."""
 
     def job_ended(self, request: JobRequest, result: Any, call: RunningCall, now: float) -> None:
         """Handle the outcome of a job: its encoded result, a `Failure`, or `CANCELLED`."""
@@ -32,7 +32,7 @@ class TurnOutput(Protocol):
         """Free the slot of a turn. `job_ended` has already been called for its finished jobs."""
 
     def refuse(self, requests: list[JobRequest]) -> None:
-        """Give jobs that have not started back to their submitters."""
+        """Return jobs to their submitters, unstarted."""
 
     def wake(self) -> None:
         """Ask the worker to send its buffered results and to run its scheduler soon."""
@@ -108,11 +108,11 @@ class RunningTurn:
         self._submission.on_wait = self._on_wait
 
     def location(self) -> str:
-        """Return the line of user code at which the running job is."""
+        """Return the line of user code that the running job is executing, for log messages."""
         return self._calls[self._completed].location() or "an unknown line"
 
     def cancel(self, request: JobRequest) -> None:
-        """Cancel the function call that runs a job, if all jobs of that call are cancelled."""
+        """Stop the function call that runs a cancelled job, unless others in its batch need it."""
         for index in range(self._completed, len(self._calls)):
             call = self._calls[index]
             if request in call.requests and call.is_cancelled:
@@ -121,7 +121,10 @@ class RunningTurn:
                 self.resume()
 
     def shorten(self) -> None:
-        """Give back the jobs that have not started, and stop holding back finished results."""
+        """Return the turn's unstarted jobs to their submitters.
+
+        From now on, results are sent as soon as they are ready, instead of at the end of the turn.
+        """
         self._defers_results = False
 
         kept_call_count = self._submission.withdraw()
@@ -186,7 +189,10 @@ class RunningTurn:
         self._output.wake()
 
     async def _reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None:
-        """Wait until the job has a slot again, unless another of its tasks awaits nested jobs."""
+        """Wait until the job has a slot again, after one of its tasks has awaited nested jobs.
+
+        Return immediately if another task of the same job still waits for nested jobs.
+        """
         self._nested_waits -= 1
         if self._nested_waits or not self._calls:
             return
@@ -201,7 +207,7 @@ class RunningTurn:
                 await self._slot_returned.wait()
 
     def resume(self) -> None:
-        """Continue the tasks that wait in `_reacquire_slot`."""
+        """Wake the job's tasks that are waiting to get its slot back."""
         if self._slot_returned is not None:
             self._slot_returned.set()
             self._slot_returned = None

@@ -51,8 +51,8 @@ MAX_SUSPENDED_THREADS = HARD_THREAD_LIMIT // 4
 RESTART_DELAY = 0.1
 # Seconds without progress after which a call that waits to get its slot back is reported.
 DEADLOCK_WARNING_DELAY = 10.0
-# A worker joins its groups once for each slot, as long as that leaves room in the node's table of
-# memberships. It takes at most half of what is left of this number, and always joins once.
+# A worker announces its slots by joining its groups once for each. The node's memberships are
+# limited, so it uses at most half of what remains of this budget, but always joins once.
 MAX_SLOT_MEMBERSHIPS = MAX_MEMBERSHIPS // 2
 
 
@@ -60,16 +60,19 @@ class WorkerObserver(Protocol):
     """Keeps statistics about the worker of a remote function."""
 
     def worker_started(self, worker: JobWorker) -> None:
-        """Called at the start, and after each restart."""
+        """Called when the worker starts, and with the new instance after each restart."""
 
     def job_cancelled(self) -> None:
-        """Count a job that has arrived here, and that nobody waits for any more."""
+        """Count a job that was cancelled after it had arrived at this worker."""
 
     def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         """Count a job that has run."""
 
     def backlog_reported(self, pid: Pid, report: BacklogReport, abandoned: int, now: float) -> None:
-        """Take a submitter's report. It has ``abandoned`` so many jobs since its last one."""
+        """Record what the submitter ``pid`` has reported about its waiting jobs.
+
+        ``abandoned`` is the number of jobs that it has given up since its previous report.
+        """
 
 
 class WorkerOptions(NamedTuple):
@@ -149,7 +152,7 @@ class RequestOwner(Protocol):
         """Report the outcome of a job that has run."""
 
     def give_back(self, requests: list[JobRequest]) -> None:
-        """Report that jobs have not started, and will not."""
+        """Return jobs to their sender, unstarted. This worker will not run them."""
 
 
 class JobWorker:
@@ -201,7 +204,7 @@ class JobWorker:
         self._is_stepping = False
         self._is_stopped = False
         self._is_draining = False
-        self._logged_deadlock_at: float | None = None  # The last progress before it.
+        self._logged_deadlock_at: float | None = None  # `last_progress` at the last warning.
         self._deadlock_log = RateLimitedLogger(logger)
         self._turn_waiters = trio.lowlevel.ParkingLot()
 
@@ -232,7 +235,11 @@ class JobWorker:
 
     @property
     def deadlock(self) -> str | None:
-        """The description of a likely deadlock, if a call waits in vain to get its slot back."""
+        """A message that describes a likely deadlock, or None if there is no sign of one.
+
+        The sign is that a call cannot get its slot back after a nested call, and that no turn has
+        made progress for `DEADLOCK_WARNING_DELAY`.
+        """
         waiting = self._scheduler.resuming.choose()
         holder = next((turn for turn in self._turns if not turn.is_suspended), None)
         is_stalled = trio.current_time() >= self._scheduler.last_progress + DEADLOCK_WARNING_DELAY
