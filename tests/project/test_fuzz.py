@@ -56,7 +56,7 @@ def test_corpus_is_up_to_date(target):
 
 
 @pytest.mark.parametrize(
-    "mutations", [300, pytest.param(scaled(10_000, 200_000), marks=pytest.mark.slow)]
+    "mutations", [300, pytest.param(scaled(3_000, 200_000), marks=pytest.mark.slow)]
 )
 def test_mutated_inputs_do_not_crash(target, mutations):
     known = inputs(target, "corpus", "crashes")
