@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import signal
 import traceback
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps
 
 import pytest
@@ -407,7 +407,8 @@ def test_ctrl_c_before_the_first_await_ends_the_program(use, tmp_path, monkeypat
 
     async def main():
         async with open_service(use, "task", tmp_path) as service:
-            await service.ask("raise", "anything")
+            with suppress(ProcessDown):  # The caller may see its worker end first.
+                await service.ask("raise", "anything")
 
     monkeypatch.setattr(scripted, "raise_error", interrupt)
     with pytest.raises((KeyboardInterrupt, BaseExceptionGroup)) as caught:
