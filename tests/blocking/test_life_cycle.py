@@ -195,7 +195,11 @@ def test_interrupt_that_does_not_wake_locks(worker, client):
 
 
 @needs_fork
-@pytest.mark.parametrize("first_use", ["", "client.run(double, 0)"], ids=["before", "after"])
+@pytest.mark.parametrize(
+    "first_use",
+    [pytest.param("", marks=pytest.mark.slow), "client.run(double, 0)"],
+    ids=["before", "after"],
+)
 def test_fork(worker, start_script, first_use):
     script = start_script(f"""
 {first_use}

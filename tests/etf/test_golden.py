@@ -89,9 +89,10 @@ def test_alternative_encodings(text, term):
     assert terms_equal(decode(from_hex(text)), term)
 
 
-def test_random_terms_round_trip():
+@pytest.mark.parametrize("count", [50, pytest.param(300, marks=pytest.mark.slow)])
+def test_random_terms_round_trip(count):
     """Also covers consecutive terms, other buffer types, and truncated data."""
-    for number, (one, other) in enumerate(pairwise(random_terms(300))):
+    for number, (one, other) in enumerate(pairwise(random_terms(count))):
         data, following = encode(one), encode(other)
         term, offset = decode_prefix(b"\x70" + data + following, 1)
         assert terms_equal(term, normalize(one))

@@ -53,6 +53,7 @@ async def test_slow_import_survives_timeouts(tmp_path, monkeypatch):
             return
 
 
+@pytest.mark.slow
 async def test_decorated_function_uses_pool():
     async with trio.open_nursery() as nursery:
         got = []
@@ -308,6 +309,7 @@ def test_unimportable_function_is_refused(function):
         in_process(partial(function))
 
 
+@pytest.mark.slow
 async def test_missing_main_guard_is_explained(tmp_path):
     file = tmp_path / "program.py"
     unguarded = "import trio\nfrom barnacle_trio import in_process\ntrio.run(in_process(ascii), 1)"

@@ -8,7 +8,7 @@ from tests.support.owners import Judge
 from tests.support.scale import scaled
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(scaled(30, 10_000), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [2, pytest.param(scaled(30, 10_000), marks=pytest.mark.slow)])
 async def test_one_owner_at_a_time(count):
     trial = await schedules(count=count)
     assert not trial.missed_goals(), trial.history

@@ -156,6 +156,7 @@ async def test_new_node_gets_early_reply(port):
                 assert "discovering all nodes takes up to 30 s" in answer.error.reason
 
 
+@pytest.mark.slow
 async def test_lone_node_waits_for_warm_up(port, steady_clock):
     async with open_gossip_nodes(port, A) as [a]:
         answer = await a.ask()

@@ -309,6 +309,7 @@ async def test_worker_process_is_reused(a, b, monkeypatch):
             assert await a.rpc(B, "m", "pid") == pid
 
 
+@pytest.mark.slow
 async def test_stuck_worker_process_is_killed(a, b, monkeypatch):
     monkeypatch.setattr(process_executor, "STOP_TIMEOUT", 0.1)
     async with serving(b, stuck=in_process(stuck)):
