@@ -19,6 +19,7 @@ from barnacle_trio._jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALL
 from barnacle_trio._jobs.dispatcher import FEW_WORKERS
 from barnacle_trio._jobs.scheduler import OVERLOAD_RUN_TIMES, Scheduler
 from barnacle_trio._jobs.worker import DEADLOCK_WARNING_DELAY
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
 from tests.remote.test_versions import open_versions
@@ -458,3 +459,13 @@ async def test_drain_of_a_function_with_slower_nested_calls_loses_none(autojump_
         async with caller.run_many(outer, range(200)) as done:
             assert sorted([job.result async for job in done]) == list(range(200))
         nursery.cancel_scope.cancel()
+
+
+async def test_local_call_that_a_leaving_node_interrupts_is_lost(autojump_clock):
+    async def lose_lock(label):
+        runtime_of(current_node()).processes.work.refuse()  # As at the end of a drain.
+        raise trio.ClosedResourceError("the lock was lost, because this node was closed")
+
+    async with open_cluster(outer.implement(lose_lock)) as (_, worker):
+        with pytest.raises(ProcessDown):
+            await worker.run(outer, 0)
