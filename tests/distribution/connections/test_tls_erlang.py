@@ -92,10 +92,9 @@ async def test_keys_are_renewed_during_calls(
 ):
     """The BEAM node renews its keys several times. Its records arrive one byte at a time."""
 
-    async def call_repeatedly(caller):
-        for number in range(15):
-            term = (caller, number, bytes(500))
-            assert await node.rpc(beam.name, "erlang", "hd", [term]) == term
+    async def call(number):
+        term = (number, bytes(500))
+        assert await node.rpc(beam.name, "erlang", "hd", [term]) == term
 
     read_single_bytes(monkeypatch)
     flags = lab.flags(tls, versions=[theirs])
@@ -105,8 +104,11 @@ async def test_keys_are_renewed_during_calls(
         connection = node._runtime.peers.get(NodeName(beam.name))
 
         async with trio.open_nursery() as nursery:
-            for caller in range(4):
-                nursery.start_soon(call_repeatedly, caller)
+            for number in range(60):
+                nursery.start_soon(call, number)
+                # Each pass reads one byte, so some calls start in the middle of a renegotiation.
+                for _ in range(500):
+                    await trio.lowlevel.checkpoint()
         assert connection.reason is None
 
 
