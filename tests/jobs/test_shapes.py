@@ -12,9 +12,7 @@ from tests.lab.shapes.catalog import SHAPES
         "slow first call",
         "calls of 2 s beside run_many",
         "model behind a function",
-        pytest.param(
-            pytest.param("linear batches, nested", marks=pytest.mark.slow), marks=pytest.mark.slow
-        ),
+        pytest.param("linear batches, nested", marks=pytest.mark.slow),
         pytest.param("batch callers=30 workers=1 load=1.5", marks=pytest.mark.slow),
         pytest.param("half-empty batches, far away", marks=pytest.mark.slow),
         pytest.param("100 slots, plain", marks=pytest.mark.slow),
