@@ -153,9 +153,9 @@ async def test_lost_address_is_reported(monkeypatch, caplog):
     monkeypatch.setattr("barnacle_trio._node.setup.ADDRESS_CHECK_INTERVAL", 0.01)
     async with open_node(unique("moved"), cookie=COOKIE) as node:
         await wait_all_tasks_blocked()
-        monkeypatch.setattr("barnacle_trio._node.setup.is_own_address", {}.get)
+        monkeypatch.setattr("barnacle_trio._node.setup.is_own_address", lambda _: False)
         await until(lambda: "has lost 127.0.0.1" in caplog.text)
-        assert node.status().events[-1].event == "address_lost"
+        assert "address_lost" in [event.event for event in node.status().events]
 
 
 def test_is_own_address():

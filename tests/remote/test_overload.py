@@ -82,10 +82,10 @@ async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock,
             nursery.start_soon(call_repeatedly, node)
         await trio.sleep(2)
         successes.clear()
-        await trio.sleep(10)
+        await trio.sleep(40)  # Under overload, chance decides whose call is the freshest.
         nursery.cancel_scope.cancel()
 
-    assert successes.total() >= 0.95 * 10 / RUN_TIME
+    assert successes.total() >= 0.95 * 40 / RUN_TIME
     assert len(successes) == len(names)
 
 
