@@ -181,14 +181,20 @@ def _starts_event_loop(wrapper: Callable[..., Any]) -> bool:
     with suppress(ValueError):  # A variable of the closure has no value yet.
         values |= inspect.getclosurevars(wrapper).nonlocals
 
+    steps = list(pairwise(dis.get_instructions(code)))
+    local_imports = {
+        current.argval: before.argval for before, current in steps if before.opname == "IMPORT_NAME"
+    }
+
     # Other objects have a `run` too, so its origin decides. The owner of an attribute is the
     # operand of the instruction before it.
     origins = (
         str(current.argval if current.opname in ("LOAD_GLOBAL", "LOAD_DEREF") else before.argval)
-        for before, current in pairwise(dis.get_instructions(code))
+        for before, current in steps
         if current.argval in _LOOP_STARTERS
     )
-    return any(_library(values.get(name), name) in _ASYNC_LIBRARIES for name in origins)
+    libraries = (_library(values.get(name), local_imports.get(name, name)) for name in origins)
+    return not _ASYNC_LIBRARIES.isdisjoint(libraries)
 
 
 def _library(value: object, default: str) -> str:

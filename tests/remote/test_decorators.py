@@ -114,6 +114,16 @@ def with_imported_run(function):
     return functools.wraps(function)(lambda *args: run(function(*args)))
 
 
+def with_aliased_run(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        import asyncio as loops
+
+        return loops.run(function(*args))
+
+    return wrapper
+
+
 def with_own_loop(function):
     @functools.wraps(function)
     def wrapper(*args):
@@ -144,6 +154,7 @@ def passing(function):
     [
         with_asyncio_run,
         with_imported_run,
+        with_aliased_run,
         with_own_loop,
         with_runner,
         lambda f: passing(with_asyncio_run(f)),
