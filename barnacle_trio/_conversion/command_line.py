@@ -2,7 +2,8 @@
 
 JSON has no enums, tuples, sets, dates or decimals, and the command does not know the annotations.
 So it also sends each argument as it was typed, and the worker parses that string into the term that
-the parameter expects.
+the parameter expects. It also refuses misspelled fields, which a conversion would ignore, because
+a program that sends an unknown field merely has another version of the class.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from itertools import cycle
 from typing import Any, NoReturn
 
-from barnacle_trio._formatting import cut_middle
+from barnacle_trio._formatting import cut_middle, shorten
 from barnacle_trio.etf import Atom, EncodeError, Map
 from . import structs
 from .base import STRUCT, Conversion, decoded_atom, shape_of
@@ -51,8 +53,26 @@ def term_for_text(text: str, conversion: Conversion) -> Any:
     try:
         value = parse_json(text, Decimal)  # As a float, 1.10 would lose its zero.
     except (ValueError, ArithmeticError):
-        value = text
+        number = _parse_number(text)
+        value = text if number is None or _fits_as_text(text, conversion) else number
     return _term_for(value, conversion, value if type(value) is str else text)
+
+
+def _parse_number(text: str) -> int | Decimal | None:
+    """Parse a finite number that JSON does not allow, such as ``.5``, ``+1`` or ``08``."""
+    with suppress(ValueError):
+        return int(text)
+    with suppress(ArithmeticError):
+        if (number := Decimal(text)).is_finite():
+            return number
+    return None
+
+
+def _fits_as_text(text: str, conversion: Conversion) -> bool:
+    try:
+        return _accepts(conversion, _term_for(text, conversion, text))
+    except ConversionError:
+        return False
 
 
 def _term_for(value: Any, conversion: Conversion, text: str | None) -> Any:
@@ -61,20 +81,18 @@ def _term_for(value: Any, conversion: Conversion, text: str | None) -> Any:
     If ``value`` does not fit, ``text`` is tried as an enum member, a date, a decimal or a string.
     It is the argument as typed or the content of a JSON string, and None for other nested values.
     """
-    members = list(_members(conversion))
-    for member in members:
-        is_map = (dict,) in member.shapes
-        if type(value) is list and member.elements and not is_map:
-            return _array_term(value, member)
-        if type(value) is dict and member.elements and is_map:
-            return _dict_term(value, *member.elements)
-        if type(value) is dict and member.fields and (len(members) == 1 or _has_tag(value, member)):
-            return _record_term(value, member)
+    if container := _container_for(value, conversion):
+        if type(value) is list:
+            return _array_term(value, container)
+        if container.elements:
+            return _dict_term(value, *container.elements)
+        return _record_term(value, container)
 
     term = _untyped_term(value)
     if _accepts(conversion, term):
         return term
 
+    members = list(_members(conversion))
     classes = [cls for member in members for cls in member.classes]
     for enum in (cls for cls in classes if issubclass(cls, Enum)):
         if (name := _member_name(enum, term, text)) is not None:
@@ -164,6 +182,17 @@ def _advice(member: Conversion) -> str | None:
 # -- containers -----------------------------------------------------------------------------------
 
 
+def _container_for(value: Any, conversion: Conversion) -> Conversion | None:
+    """Return the container or record within ``conversion`` that takes a JSON array or object."""
+    members = list(_members(conversion))
+    for member in members:
+        if member.elements and type(value) is (dict if (dict,) in member.shapes else list):
+            return member
+        if member.fields and type(value) is dict and (len(members) == 1 or _has_tag(value, member)):
+            return member
+    return None
+
+
 def _array_term(items: list[Any], container: Conversion) -> Any:
     if (tuple,) in container.shapes:
         if len(items) != len(container.elements):
@@ -222,3 +251,50 @@ def _record_term(value: dict[str, Any], record: Conversion) -> dict[str, Any]:
             error.within(name)
             raise
     return term
+
+
+# -- misspelled names -----------------------------------------------------------------------------
+
+
+def intended_name(typed: str, names: Iterable[str]) -> str | None:
+    """Return the name that differs from ``typed`` only in case, ``-`` and ``_``, or None."""
+
+    def letters(name: str) -> str:
+        return name.replace("-", "").replace("_", "").lower()
+
+    wanted = letters(typed)
+    return next((name for name in names if letters(name) == wanted), None)
+
+
+def check_field_names(text: str, conversion: Conversion) -> None:
+    """Raise `ConversionError` if a JSON object in an argument misspells a field that it omits."""
+    try:
+        value = parse_json(text, Decimal)
+    except (ValueError, ArithmeticError, RecursionError):
+        return
+    with suppress(RecursionError):  # The conversion reports that.
+        _check_names(value, conversion)
+
+
+def _check_names(value: Any, conversion: Conversion) -> None:
+    container = _container_for(value, conversion)
+    if container is None:
+        return
+
+    parts: list[tuple[Any, Conversion]]
+    if container.fields:
+        omitted = [name for name in container.fields if name not in value]
+        for key in value:
+            if key not in container.fields and (name := intended_name(key, omitted)):
+                raise ConversionError(f"{container.name} has no field {shorten(key)}: write {name}")
+        parts = [(name, field) for name, field in container.fields.items() if name in value]
+    elif type(value) is dict:
+        parts = [(key, container.elements[1]) for key in value]
+    else:  # A tuple has a conversion for each item, and a list or a set has one for all.
+        parts = list(zip(range(len(value)), cycle(container.elements)))
+
+    for key, part in parts:
+        try:
+            _check_names(value[key], part)
+        except ConversionError as error:
+            raise (error.within(key) if container.fields else error.at(key)) from None

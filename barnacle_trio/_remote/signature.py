@@ -46,6 +46,13 @@ class _Slot(NamedTuple):
 
         If ``term`` does not fit the annotation, parse ``text``, the argument as it was typed.
         """
+        if text is not None and type(term) in (dict, list):
+            from barnacle_trio._conversion.command_line import check_field_names
+            from barnacle_trio._conversion.registry import conversion_for
+
+            with suppress(ConfigurationError):  # Only the Gleam style supports the annotation.
+                conversion = conversion_for(self.annotation, "elixir", is_strict=True)
+                check_field_names(text.decode(errors="replace"), conversion)
         try:
             return self.load(term)
         except ConversionError:
@@ -224,12 +231,14 @@ class Signature:
                 f"{self.name}(): expected a map with the list `args` and the keywords `kwargs`, "
                 f"got {_outline(request)}"
             )
+        texts = _typed_arguments(request[TYPED]) if TYPED in request else None
+        if texts:
+            self._check_spelling([texts.get(index, b"") for index in range(len(terms))], keywords)
         if keywords or len(terms) not in self._plain_counts:
             self.check_binding(terms, keywords)
 
         args: list[Any] = []
         slots = self._slots_for(len(terms))
-        texts = _typed_arguments(request[TYPED]) if TYPED in request else None
         try:
             for term in terms:
                 slot = slots[len(args)]
@@ -299,6 +308,31 @@ class Signature:
             if (index is None or index >= count) and keyword not in kwargs:
                 name = keyword or self._positional[index or 0].position
                 raise self._binding_error(f"missing the argument {name!r}")
+
+    def _check_spelling(self, words: list[bytes], keywords: Mapping[str, Any]) -> None:
+        """Raise `TypeError` if an argument of ``barnacle call`` misspells an omitted parameter.
+
+        ``words`` are the positional arguments as typed. ``dry-run=true`` is one of them, because
+        ``dry-run`` is not an identifier.
+        """
+        from barnacle_trio._conversion.command_line import intended_name
+
+        # Each name that is not a parameter, with its index if it is in a positional argument.
+        unknown: list[tuple[str, int | None]] = []
+        for index, word in enumerate(words):
+            name, equals, _value = word.decode(errors="replace").partition("=")
+            if equals:
+                unknown.append((name, index))
+        unknown += [(name, None) for name in keywords if name not in self._keywords]
+
+        candidates = [name for name in self._keywords if name not in keywords]
+        for name, word_index in unknown:
+            if meant := intended_name(name, candidates):
+                position = self._indexes.get(meant, len(words))
+                if position >= len(words) or position == word_index:  # No other word supplies it.
+                    advice = "" if word_index is None else ", or put a string in JSON quotes"
+                    problem = f"no parameter {shorten(name)}: write {meant}=...{advice}"
+                    raise self._binding_error(problem)
 
     def _binding_error(self, problem: str) -> TypeError:
         signature = self.name + _format_signature(self._signature, {})

@@ -110,7 +110,16 @@ class Refund:
             Invoice | Refund,
             Refund(1.1, State.OPEN, "refund"),
         ),
+        (".5", float, 0.5),
+        ("-.5e1", float | None, -5.0),
+        ("+1.5", float, 1.5),
+        ("08", int, 8),
+        ("08", int | Literal["all"], 8),
+        ("02", State, State.PAID_IN_FULL),
+        ("08", int | Decimal, Decimal(8)),
+        ("08", int | time, time(8)),
         # These need no text.
+        ("08", int | str, "08"),
         ('"42"', str, "42"),
         ("null", str | None, None),
         ("42", int | str, 42),
@@ -146,6 +155,10 @@ async def test_stream_gets_the_text_too():
         ('{"price": 1, "due": "soon"}', Invoice, "due: expected date, got a string: write it like"),
         ('{"kind": "other"}', Invoice | Refund, 'kind: expected one of "invoice", "refund"'),
         ("1e99999", Decimal, "write it like 1.50"),
+        ('"08"', int, "expected int, got a string"),
+        (".5", int, "expected int, got a float"),
+        ("sNaN", float, "expected float, got a string"),
+        ("0101", Annotated[int, Le(100)], "less than or equal to 100"),
         ("False", bool, "expected bool, got a string"),
         ("101", Annotated[int, Le(100)] | str, "less than or equal to 100"),
         ("101", Annotated[Any, Le(100)], "less than or equal to 100"),
@@ -158,6 +171,91 @@ def test_refusal_says_what_to_type(text, annotation, message):
     with pytest.raises(ConversionError) as caught:
         receive(send(text), annotation)
     assert message in str(caught.value)
+
+
+@dataclass
+class Purge:
+    dry_run: bool = False
+    kind: Literal["purge"] = "purge"
+
+
+@dataclass
+class Plan:
+    steps: list[Purge]
+
+
+@pytest.mark.parametrize(
+    ("text", "annotation", "position"),
+    [
+        ('{"dryrun": true}', Purge, "args[0]"),
+        ('{"Dry-Run": true}', Purge | None, "args[0]"),
+        ('{"dryRun": true, "kind": "purge"}', Invoice | Purge, "args[0]"),
+        ('{"steps": [{}, {"dryrun": true}]}', Plan, "args[0].steps[1]"),
+        ('[1, {"dryrun": true}]', tuple[int, Purge], "args[0][1]"),
+        ('{"a": {"dryrun": true}}', dict[str, Purge], 'args[0]["a"]'),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("style", ["elixir", "gleam"])
+def test_misspelled_field_is_refused(text, annotation, position, style):
+    with pytest.raises(ConversionError, match=r"Purge has no field .*: write dry_run$") as caught:
+        receive(send(text), annotation, style)
+    assert str(caught.value).startswith(f"f(): {position}: ")
+
+
+@pytest.mark.parametrize(
+    ("text", "annotation", "expected"),
+    [
+        ('{"force": true}', Purge, Purge()),
+        ('{"dry_run": true, "dryrun": false}', Purge, Purge(dry_run=True)),
+        (json.dumps('{"dryrun": true}'), Purge | str, '{"dryrun": true}'),
+    ],
+)
+def test_other_unknown_fields_are_ignored(text, annotation, expected):
+    assert receive(send(text), annotation) == ([expected], {})
+
+
+def test_programs_may_send_any_unknown_field():
+    request = send('{"dryrun": true}')
+    del request[TYPED]
+    assert receive(request, Purge) == ([Purge()], {})
+
+
+def purge(prefix: str = "", out_dir: str = "", *, dry_run: bool = False, **labels: str): ...
+
+
+def bind_to_purge(*words):
+    return signature.Signature(purge, "purge", "elixir").load_request(send(*words))
+
+
+@pytest.mark.parametrize(
+    ("words", "meant"),
+    [
+        (["dry-run=true"], "dry_run"),
+        (["DryRun=true"], "dry_run"),
+        (["dry-run=true", "prefix=a"], "dry_run"),
+        (["out-dir=b"], "out_dir"),
+        (["a", "out-dir=b"], "out_dir"),
+    ],
+)
+def test_misspelled_parameter_is_refused(words, meant):
+    with pytest.raises(TypeError, match=f"write {meant}="):
+        bind_to_purge(*words)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        (['"dry-run=true"'], (["dry-run=true"], {})),
+        (["dry-run"], (["dry-run"], {})),
+        (["a-b=c", "force=yes"], (["a-b=c"], {"force": "yes"})),
+        (["dry-run=true", "dry_run=false"], (["dry-run=true"], {"dry_run": False})),
+        (["out-dir=a", "b"], (["out-dir=a", "b"], {})),
+        (["a", "PREFIX=b"], (["a"], {"PREFIX": "b"})),
+    ],
+)
+def test_word_that_resembles_no_omitted_parameter_is_passed(words, expected):
+    assert bind_to_purge(*words) == expected
 
 
 @pytest.mark.parametrize(
@@ -250,6 +348,7 @@ async def test_errors_of_the_function(worker):
     assert "\x1b" not in result.err + verbose.err
     assert_fails(await barnacle("call", "move", '{"x": "a"}'), 1, "point.x: expected int")
     assert_fails(await barnacle("call", "move", "[1]"), 1, "write a JSON object")
+    assert_fails(await barnacle("call", "move", '{"x": 1, "Y": 2}'), 1, "write y")
     assert_fails(await barnacle("call", "move"), 1, "missing the argument 'point'")
 
 
