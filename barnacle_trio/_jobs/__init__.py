@@ -15,4 +15,7 @@ worker     `scheduler.py`   `worker.py`
 =========  ===============  ==============
 
 Jobs reach a worker through `sessions.py` or `plain_calls.py`, and run in `turns.py`.
+
+A job's *nesting level* says whether another job waits for it, and whether that one holds a lock.
+Workers use it to prevent deadlocks; see `Level` in `protocol.py`, and `slots.py`.
 """
