@@ -16,6 +16,9 @@ Start the application with a node name, and then run this program until Ctrl-C:
 
     iex> MyAppWeb.Presence.list("workers")
     %{"py@127.0.0.1" => %{metas: [%{:phx_ref => "GKj2aYdHTPNbcAAB", "jobs" => 4}]}}
+
+``update`` and ``untrack`` work like ``track``. So does a `Phoenix.Tracker` without Phoenix: call
+``Elixir.Phoenix.Tracker``, with the name of the tracker as the first argument.
 """
 
 import signal
