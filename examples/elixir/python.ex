@@ -366,7 +366,7 @@ defmodule Python do
     end
   end
 
-  # Older releases have a stream server, but no job worker.
+  # Some releases before 1.0 have a stream server, but no job worker.
   defp stream_workers(call) do
     queued = members(call, {:barnacle_jobs, @version, :"remote-stream:#{call.function}"})
     nodes = Enum.map(queued, &node/1)

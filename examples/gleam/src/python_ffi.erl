@@ -326,7 +326,7 @@ await_first_reply({Server, Ref} = Stream) ->
         {'DOWN', Monitor, _, _, Reason} -> lost(Reason)
     end.
 
-%% Older releases have a stream server, but no job worker.
+%% Some releases before 1.0 have a stream server, but no job worker.
 generator_workers(Function, Call) ->
     Workers = job_workers(<<"remote-stream:", Function/binary>>, Call),
     Nodes = [node(Worker) || Worker <- Workers],
