@@ -435,9 +435,11 @@ async def test_blocking_client_files(release, tmp_path):
 @pytest.mark.parametrize("release", WITH_APPLICATIONS)
 async def test_testing_page_file(release, tmp_path):
     page = Application(release, "docs/testing.md", tmp_path)
-    [block] = [block for block in page.blocks if block.kind == "py"]
-    page.save({"test_price.py": block})
-    await page.check_tests("test_price.py")
+    blocks = [block for block in page.blocks if block.kind == "py"]
+    assert blocks
+    for block in blocks:
+        page.save({"test_page.py": block})
+        await page.check_tests("test_page.py")
 
 
 @pytest.mark.parametrize("release", RELEASES[RELEASES.index("37fd152b") :])
@@ -449,7 +451,8 @@ async def test_fastapi_files(release, tmp_path, port):
     page = Application(release, "docs/asyncio.md", tmp_path)
     page.save({"web.py": page.blocks[0], "prices.py": page.blocks[1]})
 
-    async with page.start("-m", "uvicorn", "web:app", "--port", port) as web:
+    variables = {"BARNACLE_STRATEGY": "local-epmd", "BARNACLE_COOKIE": COOKIE}
+    async with page.start("-m", "uvicorn", "web:app", "--port", port, **variables) as web:
         await web.wait(lambda: "Uvicorn running" in web.err)
         async with page.serve("prices", "--loop", "asyncio"):
             await until(is_connected)
