@@ -13,6 +13,7 @@ from barnacle_trio._errors import ProcessDown, copy_exception
 from barnacle_trio.distribution._connections.peers import ConnectionManager
 from barnacle_trio.etf import Atom
 from .averages import MovingAverage
+from .avoidance import Avoidance
 from .backlog import Backlog
 from .job import Job, JobTimeoutError
 from .pending import PendingJob, ReceivedGrant, WorkerLink
@@ -90,6 +91,9 @@ class DispatcherOutput(Protocol):
         Return an exception to fail those jobs, or None to let them keep waiting.
         """
 
+    def report_avoidance(self, worker: WorkerLink, is_avoided: bool) -> None:
+        """Called when a failing worker is first avoided, and when a success brings it back."""
+
 
 class Dispatcher:
     """Queues the jobs of one submitter, and assigns them to workers.
@@ -119,7 +123,8 @@ class Dispatcher:
         self.backlog = Backlog(self._slots_for_backlog)
         self.submitted = 0
 
-        self._routing = Routing(self.workers, connections, output.is_discovering)
+        self._avoidance = Avoidance(self.workers, self.backlog, output.report_avoidance)
+        self._routing = Routing(self.workers, connections, self._avoidance, output.is_discovering)
         self._grants: list[tuple[WorkerLink, ReceivedGrant]] = []  # Not answered yet.
         self._attempt_numbers = itertools.count(1)
         self._timers = Timers()
@@ -135,6 +140,7 @@ class Dispatcher:
     def add(self, job: PendingJob, now: float) -> None:
         """Queue a new job."""
         job.queued_at = now
+        self._avoidance.calls_added += 1
         if len(job.payload) > self._max_offer_bytes:
             job.may_go_ahead = False
         self.backlog.add(job)
@@ -204,6 +210,11 @@ class Dispatcher:
         else:
             self._give_up(job, worker, error)
 
+    def record_result(self, worker: WorkerLink, *, has_failed: bool) -> None:
+        """Count a result of a worker, so that calls avoid a worker that keeps failing."""
+        if self._is_for_calls:  # Jobs cannot tell their expected exceptions from the others.
+            self._avoidance.record_result(worker, has_failed=has_failed)
+
     def abort(self, worker: WorkerLink, attempt: int, error: Exception) -> None:
         """Fail a job without a retry, because another attempt would cause the same error."""
         job = self._end_attempt(worker, attempt)
@@ -218,6 +229,7 @@ class Dispatcher:
 
     def returned(self, worker: WorkerLink, attempts: list[int]) -> None:
         """Requeue jobs that a worker gave back unstarted. This does not use up their retries."""
+        self._avoidance.record_return(worker, attempts)
         for attempt in reversed(attempts):
             job = self._end_attempt(worker, attempt)
             if job is None:
@@ -276,6 +288,8 @@ class Dispatcher:
             self._update_roster(now)
 
         self._routing.recheck_at = math.inf
+        if backlog.length and self._avoidance.avoided:
+            self._avoidance.check_waiting_calls(now)
         if self._grants:
             self._answer_grants(now)
         if backlog.length:
@@ -305,6 +319,7 @@ class Dispatcher:
     def _update_roster(self, now: float) -> None:
         for worker in self.roster.update(now, self._routing.is_silent):
             self._output.forget_worker(worker)
+            self._avoidance.avoided.pop(worker, None)
             self._grants = [entry for entry in self._grants if entry[0] is not worker]
 
         if self.roster.available:
@@ -479,6 +494,7 @@ class Dispatcher:
         job.sent_at = now
         worker.attempts[job.attempt] = job
         self.submitted += 1
+        self._avoidance.record_attempt(worker, job.attempt)
 
         if job.policy.timeout < math.inf:
             deadline = now + job.policy.timeout

@@ -108,6 +108,8 @@ class WorkerLink:
     is_closing: bool = False  # Whether the worker has announced that it starts no more jobs.
     is_suspect: bool = False  # Whether a job was given up there, and its node was probed.
     next_probe_at: float = -math.inf
+    failures_in_a_row: int = 0  # Calls that raised an unlisted exception; see `avoidance.py`.
+    failure_share: float = 0.0  # Of its recent calls.
 
     # The session.
     has_replied: bool = False  # Whether the worker is known to have opened the session.

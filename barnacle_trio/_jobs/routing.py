@@ -8,18 +8,19 @@ from functools import partial
 
 from barnacle_trio.distribution._connections.peers import ConnectionManager
 from barnacle_trio.etf import Pid
+from .avoidance import Avoidance, is_outlier
 from .pending import Fit, WorkerLink
 
 # A worker is unresponsive once its node has not answered a probe for this many seconds.
 UNRESPONSIVE_SECONDS = 1.0
 # The shorter limit for a worker at which a job has timed out.
 SUSPECT_UNRESPONSIVE_SECONDS = 0.1
-# Seconds between the probes of a worker whose failure would let a standby worker take over.
+# Seconds between the probes of a worker whose failure would let a worse one take over.
 PROBE_INTERVAL = 0.1
 
 
 class Routing:
-    """Keeps jobs away from workers that are unresponsive, or have an incompatible function.
+    """Keeps jobs away from workers that are unresponsive, failing or incompatible.
 
     ``is_discovering`` returns whether some connected node has not reported its workers yet.
     """
@@ -28,8 +29,10 @@ class Routing:
         self,
         workers: dict[Pid, WorkerLink],
         connections: ConnectionManager,
+        avoidance: Avoidance,
         is_discovering: Callable[[], bool],
     ) -> None:
+        self._avoidance = avoidance
         self._is_discovering = is_discovering
         self._workers = workers
         self._connections = connections
@@ -55,29 +58,33 @@ class Routing:
         The shape describes which arguments a call passes, which matters if the worker has another
         version of the function. Return None if the worker may get every job.
         """
-        return None if worker.fit is None else partial(self._may_take, worker, now)
+        if worker.fit is None and worker not in self._avoidance.avoided:
+            return None
+        return partial(self._may_take, worker, now)
 
     def _may_take(self, worker: WorkerLink, now: float, shape: Hashable) -> bool:
         """Return whether ``worker`` may get a job, given how well the other workers suit that job.
 
-        A worker that might have an unrelated function gets the job only if no suitable worker is
-        usable. A worker that cannot run it gets it only if none can, so that the call fails with an
-        explanation.
+        A worker that is avoided, or might have an unrelated function, gets the job only if no
+        better worker is usable. A worker that cannot run it gets it only if none can, so that the
+        call fails with an explanation.
         """
         fit = worker.fit_for(shape)
-        if fit is Fit.GOOD:
+        if fit is Fit.GOOD and not self._avoidance.awaits_trial(worker):
             return True
 
         self.recheck_at = now + PROBE_INTERVAL
-        if self._is_discovering():
+        others = (other for other in self._workers.values() if other.is_member)
+        if fit is Fit.GOOD:
+            others = (other for other in others if is_outlier(worker, other))
+        elif self._is_discovering():
             return False
 
-        members = [other for other in self._workers.values() if other.is_member]
         if fit is Fit.NONE:
-            return all(other.fit_for(shape) is Fit.NONE for other in members)
+            return all(other.fit_for(shape) is Fit.NONE for other in others)
         return all(
             other.is_closing or self._is_unresponsive(other, now)
-            for other in members
+            for other in others
             if other.fit_for(shape) is Fit.GOOD
         )
 

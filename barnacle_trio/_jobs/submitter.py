@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 import trio
 
@@ -17,10 +17,12 @@ from barnacle_trio._errors import (
     ProcessExit,
     RemoteError,
     copy_exception,
+    printable,
 )
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._names import NodeName
+from barnacle_trio._util.logs import LogLimiter
 from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio._util.validation import check_count, check_seconds
 from barnacle_trio.distribution._connections.peers import ConnectionManager
@@ -47,6 +49,9 @@ MAX_GRANT_NUMBER_BITS = 64
 # Seconds for which the first jobs wait until all peers have listed their workers. That spreads the
 # jobs evenly, but a frozen peer must not hold them up.
 MAX_DISCOVERY_WAIT = 0.05
+# A worker that fails most calls, but not all, is avoided again and again. That is logged a few
+# times, and then once in this many seconds.
+AVOIDANCE_LOG_INTERVAL = 60.0
 
 _NO_LIMITS = Limits(max_bytes=2**40, max_elements=2**40)
 
@@ -172,6 +177,7 @@ class Submitter:
         self._related_workers: set[Pid] = set()
         self._plain_calls: dict[int, trio.CancelScope] = {}  # By attempt.
         self._is_closed = False
+        self._avoidance_limiter = LogLimiter(AVOIDANCE_LOG_INTERVAL, burst=3)
         self.timers = Timers()  # A new timer takes effect at the next `step`.
 
         # This submitter's share of the node's counters.
@@ -268,6 +274,12 @@ class Submitter:
         """Cancel a job, whether it is still queued or already running."""
         self._dispatcher.cancel(job)
         self._endpoint.wake()
+
+    def record_result(self, job: PendingJob, failure: Failure | None) -> None:
+        """Count a result of a running job that the caller has learned of in another way."""
+        if job.worker is not None:
+            has_failed = failure is not None and not _is_listed(failure)
+            self._dispatcher.record_result(job.worker, has_failed=has_failed)
 
     def close(self) -> None:
         """End the process of a submitter that is no longer used."""
@@ -391,8 +403,7 @@ class Submitter:
         match event:
             case (protocol.RESULTS, list(results), int(capacity)):
                 self._dispatcher.roster.set_capacity(worker, capacity)
-                for result in results:
-                    self._handle_result(worker, result, now)
+                self._handle_results(worker, results, now)
             case (protocol.GRANT | protocol.ADVANCE as tag, *fields):
                 self._handle_grant(worker, fields, is_advance=tag is protocol.ADVANCE)
             case (protocol.OPENED, term, int(capacity), *rest) if self._declaration is not None:
@@ -419,23 +430,37 @@ class Submitter:
         grant = ReceivedGrant(number, max_jobs, target_bytes, max_bytes, min_time_left, is_advance)
         self._dispatcher.granted(worker, grant)
 
-    def _handle_result(self, worker: WorkerLink, result: Any, now: float) -> None:
+    def _handle_results(self, worker: WorkerLink, results: list[Any], now: float) -> None:
+        outcomes = set()
+        for result in results:
+            outcomes.add(self._handle_result(worker, result, now))
+
+        # One bad input fails a whole batch, so the results of one message count as one.
+        if "answered" in outcomes or "failed" in outcomes:
+            self._dispatcher.record_result(worker, has_failed="answered" not in outcomes)
+
+    def _handle_result(
+        self, worker: WorkerLink, result: Any, now: float
+    ) -> Literal["answered", "failed"] | None:
+        """End a job with its result. Return what that shows about the worker, if anything."""
         if type(result) is not tuple or len(result) != 4:
-            return
+            return None
         attempt, status, payload, metadata = result
         size = protocol.packed_size(payload)
-        if type(attempt) is not int or size is None:
-            return
+        if type(attempt) is not int or size is None or attempt not in worker.attempts:
+            return None
 
         try:
             value = protocol.decode_payload(payload, self._limits)
         except DecodeError as error:
             self._dispatcher.abort(worker, attempt, DecodeError(f"the reply is {error}"))
-            return
+            return None
 
         if status is protocol.OK:
             self._dispatcher.succeeded(worker, attempt, value, size, now)
-        elif status is protocol.LOST:
+            return "answered"
+
+        if status is protocol.LOST:
             self._dispatcher.lost(worker, attempt, process_down(worker, value), now)
         elif status is protocol.TOO_LARGE:
             too_large = DecodeError(
@@ -448,6 +473,8 @@ class Submitter:
             failure = Failure.from_term(details)
             raised = remote_error("error", value, node=worker.node, failure=failure)
             self._dispatcher.failed(worker, attempt, raised, now)
+            return "answered" if failure is not None and _is_listed(failure) else "failed"
+        return None
 
     def _end_session(self, worker: WorkerLink, reason: Any) -> None:
         self.forget_worker(worker)
@@ -503,6 +530,29 @@ class Submitter:
 
     def report_no_worker(self) -> Exception | None:
         return self._on_no_worker()
+
+    def report_avoidance(self, worker: WorkerLink, is_avoided: bool) -> None:
+        passed = self._avoidance_limiter.record((worker.node, is_avoided), trio.current_time())
+        if passed is None:
+            return
+
+        name = printable(self._name)
+        if is_avoided:
+            logger.warning(
+                "[%s] avoiding %s, where %d calls in a row have failed: it only gets trial calls "
+                "while another worker does better. Its log has the errors%s",
+                name,
+                worker.node,
+                worker.failures_in_a_row,
+                passed.note,
+            )
+        else:
+            logger.info(
+                "[%s] no longer avoiding %s: a call has succeeded there%s",
+                name,
+                worker.node,
+                passed.note,
+            )
 
     def _log_no_worker(self) -> None:
         groups = self._scope.names()
@@ -574,6 +624,11 @@ class Submitter:
         self._dispatcher.failed(
             worker, attempt, RemoteError("error", reason, node=worker.node), now
         )
+
+
+def _is_listed(failure: Failure) -> bool:
+    """Return whether the worker lists an exception in ``raises``, even if it could not send it."""
+    return failure.raised is not None or bool(failure.note)
 
 
 def _metadata(job: PendingJob) -> dict[Atom, Any]:

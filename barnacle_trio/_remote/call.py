@@ -12,6 +12,7 @@ import trio
 
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._errors import ConfigurationError, ProcessDown, RemoteError
+from barnacle_trio._execution.failure import Failure
 from barnacle_trio._jobs.job import Job, Overloaded, take_result
 from barnacle_trio._jobs.pending import PendingJob
 from barnacle_trio._jobs.protocol import Level
@@ -241,6 +242,12 @@ class CallJob:
         """Cancel the job if it is unfinished. ``on_done`` is then not called."""
         self._on_done = None
         self._release()
+
+    def cancel_with_result(self, failure: Failure | None) -> None:
+        """Cancel the job of a stream whose reader has seen whether the generator works."""
+        if self._job is not None:
+            self._submitter.record_result(self._job, failure)
+        self.cancel()
 
     async def wait(self) -> Job:
         """Submit the job, and return it when it has finished. If cancelled, cancel the job.

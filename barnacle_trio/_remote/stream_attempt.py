@@ -41,6 +41,7 @@ class StreamAttempt:
         self._definition = call.definition
         self._options = options
 
+        self._job: CallJob | None = None
         self._error: Exception | None = None
         self._has_timed_out = False
         self._refusals: tuple[Atom, ...] = ()  # The reasons that prove that nothing has run.
@@ -109,6 +110,9 @@ class StreamAttempt:
         self._resources.close()
         if self.reader is not None:
             self.reader.close()
+            # The job's own result comes later, or never if the reader leaves early.
+            if self._job is not None and self.reader.has_output and not self._has_timed_out:
+                self._job.cancel_with_result(self.reader.failure)
         self._job_scope.cancel("the stream was closed")
         self._error = None  # Once raised, it forms a cycle with this object.
         self._settle()
@@ -123,10 +127,10 @@ class StreamAttempt:
         current_job.set(None)
         reader = (self._inbox.pid, self._ref, *flow_options(self._caller.limits))
         request = {**self._call.request, READER: reader}
-        job = CallJob(self._caller, self._definition, self._options, request, self._call)
+        self._job = CallJob(self._caller, self._definition, self._options, request, self._call)
         try:
             with self._job_scope:
-                result = await job.wait()
+                result = await self._job.wait()
                 if self.reader is None:  # Otherwise, the server reports how the stream ends.
                     await self._handle_unstarted(result)
                 self._settle()
@@ -138,6 +142,7 @@ class StreamAttempt:
             if self.reader is None:
                 self._error = error
         finally:
+            self._job = None  # It holds the request.
             self._settle()
 
     def _is_start(self, message: Any) -> bool:

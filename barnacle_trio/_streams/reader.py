@@ -69,6 +69,7 @@ class StreamReader:
         self.mailbox = mailbox
         # The function's exception with its traceback, if the server has sent that.
         self.failure: Failure | None = None
+        self.has_output = False  # Whether the function has yielded, returned or raised.
 
         self._dest = dest
         self._limits = limits
@@ -169,6 +170,7 @@ class StreamReader:
                 for request in self._due_requests():
                     await send(self._dest, request)
             self._handle(await receive(), has_waited=must_wait)
+            self.has_output = True
         return self._items.popleft()
 
     def take_arrived(self) -> list[Any]:
@@ -222,6 +224,7 @@ class StreamReader:
         server = f"the process of the stream, {safe_repr(self._dest)},"
         match message:
             case (_ref, Atom("done")):
+                self.has_output = True
                 return StopAsyncIteration()
             case (_ref, (Atom("error"), reason)) if reason in _INTERRUPTIONS and not self.failure:
                 return ProcessDown(reason, server)

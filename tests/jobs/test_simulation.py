@@ -186,6 +186,9 @@ class SimulatedSubmitter:
     def unanswered_since(self, node):
         return None
 
+    def report_avoidance(self, link, is_avoided):
+        raise AssertionError("no job fails")
+
     def job_sent(self, job):
         pass
 
