@@ -339,7 +339,7 @@ async def test_commands(program, tmp_path):
 # -- Pages whose blocks are the files of one application ------------------------------------------
 
 WITH_APPLICATIONS = RELEASES[RELEASES.index("c7e70e4e") :]
-PYTEST = (sys.executable, "-m", "pytest", "-o", "trio_mode=true")
+PYTEST = (sys.executable, "-m", "pytest")
 
 
 class Application:
@@ -375,9 +375,9 @@ class Application:
         assert_success(result, self.files[name].output)
         return result.out
 
-    async def check_tests(self, name, **variables):
+    async def check_tests(self, name, mode="trio_mode=true", **variables):
         env = environment() | variables
-        async with run_program(*PYTEST, name, cwd=self.folder, env=env) as running:
+        async with run_program(*PYTEST, "-o", mode, name, cwd=self.folder, env=env) as running:
             result = await running.end(None, seconds=120)
         assert result.code == 0, result.out
 
@@ -439,7 +439,11 @@ async def test_testing_page_file(release, tmp_path):
     assert blocks
     for block in blocks:
         page.save({"test_page.py": block})
-        await page.check_tests("test_page.py")
+        if "import asyncio" in block.text:
+            require_modules("pytest_asyncio")
+            await page.check_tests("test_page.py", "asyncio_mode=auto")
+        else:
+            await page.check_tests("test_page.py")
 
 
 @pytest.mark.parametrize("release", RELEASES[RELEASES.index("37fd152b") :])
