@@ -1,8 +1,12 @@
 """Decisions of a worker's scheduler that depend on the order of events within one step."""
 
+import gc
+import math
+
 import pytest
 
 from barnacle_trio._jobs.backpressure import Backpressure
+from barnacle_trio._jobs.fair_queue import FairQueue
 from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.queue_items import JobRequest, Lane, Reservation
@@ -117,3 +121,22 @@ def test_unused_grant_of_a_batch_goes_to_the_next_node_if_that_pays(run_time, no
 
     (turn,) = worker.turns
     assert [request.lane.node for request in turn.requests] == nodes
+
+
+def test_ended_submitter_that_was_sending_ahead_is_forgotten():
+    worker = Worker()
+    reservation = Reservation(Lane("a@h", Level.TOP), None)
+    worker.scheduler.set_pipelining(reservation, is_wanted=True)
+    assert any(isinstance(holder, dict) for holder in gc.get_referrers(reservation))
+
+    worker.scheduler.close(reservation)
+    assert not any(isinstance(holder, dict) for holder in gc.get_referrers(reservation))
+
+
+def test_lane_that_gives_its_turn_does_not_starve_a_lane_without_deadlines():
+    deadlines = {"stale": 0, "bulk": math.inf, "fresh": 10}
+    queue = FairQueue(deadlines.__getitem__)
+    for name in deadlines:
+        queue.add(name, name)
+
+    assert [queue.choose(cutoff=1), queue.choose(cutoff=1)] == ["fresh", "bulk"]

@@ -63,7 +63,10 @@ async def test_one_caller_keeps_the_capacity(autojump_clock, work, load):
     assert sum(5 < time <= 10 for time in finished_at) >= 0.95 * 5 / RUN_TIME
 
 
-async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock, work):
+async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock, work, monkeypatch):
+    # Under overload, chance decides whose call is the freshest.
+    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+    monkeypatch.setattr("trio._core._run._r", random.Random(1))  # The order of runnable tasks.
     rng = random.Random(1)
     successes = Counter()
 
@@ -82,7 +85,7 @@ async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock,
             nursery.start_soon(call_repeatedly, node)
         await trio.sleep(2)
         successes.clear()
-        await trio.sleep(40)  # Under overload, chance decides whose call is the freshest.
+        await trio.sleep(40)
         nursery.cancel_scope.cancel()
 
     assert successes.total() >= 0.95 * 40 / RUN_TIME
@@ -121,6 +124,28 @@ async def test_calls_give_way_to_fresher_ones_only_after_a_timeout(
         timeouts = {"a": 2, "b": math.inf, "c": 2.5, "d": 60, "e": math.inf}
         await submit_in_order(caller, work, timeouts)
     assert started == ["earlier", "first", *order]
+
+
+async def test_reconnected_worker_learns_the_deadline_again(autojump_clock, work, monkeypatch):
+    deadlines = []
+    set_deadline = Scheduler.set_deadline
+
+    def record(scheduler, reservation, deadline):
+        deadlines.append(deadline)
+        set_deadline(scheduler, reservation, deadline)
+
+    monkeypatch.setattr(Scheduler, "set_deadline", record)
+    async with open_cluster(work) as (caller, worker), trio.open_nursery() as nursery:
+        nursery.start_soon(worker.run, work, "busy", 9)
+        await trio.sleep(0.1)
+        nursery.start_soon(caller.run, work.options(timeout=60), "waiting")
+        await trio.sleep(0.1)
+
+        deadlines.clear()
+        await caller.disconnect(ONE)
+        await caller.connect(ONE)
+        await trio.sleep(0.3)
+        assert any(deadline < math.inf for deadline in deadlines)
 
 
 async def test_call_that_arrives_after_its_deadline_shows_overload(autojump_clock, work, started):
