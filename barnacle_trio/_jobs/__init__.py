@@ -14,6 +14,7 @@ submitter  `dispatcher.py`  `submitter.py`
 worker     `scheduler.py`   `worker.py`
 =========  ===============  ==============
 
+`routing.py` decides which workers may get a call, and `avoidance.py` finds those that keep failing.
 Jobs reach a worker through `sessions.py` or `plain_calls.py`, and run in `turns.py`.
 
 A job's *nesting level* says whether another job waits for it, and whether that one holds a lock.

@@ -20,7 +20,7 @@ OUTLIER_PROBABILITY = 1e-4
 MIN_FAILURE_SHARE = 0.04
 # The weight of a new result in the moving average `WorkerLink.failure_share`.
 RESULT_WEIGHT = 1 / 16
-# The number of new calls between two trials. It doubles with each trial.
+# The number of new calls between two trials of a worker. It doubles with each trial.
 MIN_TRIAL_INTERVAL = 25
 MAX_TRIAL_INTERVAL = 200
 # A call that has waited this many seconds for the other workers also causes a trial. The delay
@@ -95,7 +95,8 @@ class Avoidance:
         if trials is not None and self.calls_added >= trials.due_at:
             trials.attempt = attempt
             trials.interval = min(2 * trials.interval, MAX_TRIAL_INTERVAL)
-            trials.due_at = self.calls_added + trials.interval
+            # Otherwise, a bad release on many workers would fail many calls by trials alone.
+            trials.due_at = self.calls_added + trials.interval * len(self.avoided)
             trials.abandoned = self._backlog.abandoned
 
     def record_return(self, worker: WorkerLink, attempts: list[int]) -> None:

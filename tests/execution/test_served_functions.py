@@ -49,7 +49,7 @@ async def test_function_sees_serving_context(nodes, nursery):
 
 
 async def test_beam_caller_dies(stage, nursery):
-    """Check the table in docs/guides/erlang/calls.md. A timeout sends the same signal."""
+    """Check the table in docs/guides/erlang/overview.md. A timeout sends the same signal."""
     node = stage.node
     fates = {}
     proceed = trio.Event()

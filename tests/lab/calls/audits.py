@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import math
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,7 @@ from tests.lab.calls.plan import TICK, Work
 if TYPE_CHECKING:
     from tests.lab.calls.world import World
 
+MIN_FAILURES = 3  # Before a caller avoids a worker.
 # No instance of these classes outlives its call.
 PER_CALL_CLASSES = ("PendingJob", "JobRequest", "Grant", "Stream", "StreamReader", "StreamAttempt")
 
@@ -38,7 +40,8 @@ async def watch_idle_workers(world: World) -> None:
             for call in ledger.open_calls.values()
             if is_healthy and _is_waiting(world, call)
             for machine in world.machines.values()
-            if _could_start(world, call, machine) and not _is_paused(world, call, machine)
+            if _could_start(world, call, machine)
+            and not (_is_paused(world, call, machine) or _may_be_avoided(world, call, machine))
         ]
         idle_since = {key: idle_since.get(key, ledger.now) for key in idle}
         for (call, machine, _times_full), since in idle_since.items():
@@ -48,20 +51,35 @@ async def watch_idle_workers(world: World) -> None:
 
 
 def _is_waiting(world: World, call: Call) -> bool:
-    # A nested call that has failed stays open until its caller has a slot again.
+    # A call that has failed stays open until its caller has a slot again, or reads its result.
     work = call.work
     end = call.submitted_at + min(work.timeout, work.start_timeout, work.cancel_after)
     may_have_failed = world.ledger.now > end or (work.node and world.ledger.faults)
-    return not call.runs and not (call.is_nested and may_have_failed)
+    return not call.runs and not ((call.is_nested or work.read_delay) and may_have_failed)
 
 
 def _could_start(world: World, call: Call, machine: Machine) -> bool:
     name = call.work.function
-    is_standby = (
-        world.plan.change == "rename and move" and machine.version.is_new != call.work.is_new
-    )
     has_slot = machine.used_slots[name] < world.plan.limits[name]
-    return has_slot and not is_standby and machine.is_available_for(call)
+    return has_slot and not _is_standby(world, call, machine) and machine.is_available_for(call)
+
+
+def _is_standby(world: World, call: Call, machine: Machine) -> bool:
+    return world.plan.change == "rename and move" and machine.version.is_new != call.work.is_new
+
+
+def _may_be_avoided(world: World, call: Call, machine: Machine) -> bool:
+    """Return whether a worker has failed often enough, and the call can wait for a busy one."""
+    name = call.work.function
+    return machine.errors[call.caller, name] >= MIN_FAILURES and any(
+        other.used_slots[name] + other.suspended[name]
+        for other in world.machines.values()
+        if other is not machine
+        and call.work.node is None
+        and other.serving_since < math.inf
+        and not other.is_leaving
+        and not _is_standby(world, call, other)
+    )
 
 
 def _is_paused(world: World, call: Call, machine: Machine) -> bool:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tests.lab.calls.machine import Machine
 
 STARVED_SECONDS = 25
+BROKEN = "the worker is broken"
 NETWORK_FAULTS = {"cut", "freeze", "unplug"}
 
 
@@ -35,6 +36,7 @@ class Call:
     outcome: str | None = None
     runs: list[Machine] = field(default_factory=list)
     running: int = 0
+    has_met_broken_worker: bool = False
 
     def __str__(self) -> str:
         return f"call {self.number} ({self.action} {self.work.function} from {self.caller})"
@@ -150,6 +152,7 @@ class Ledger:
                 self._check_mismatch(call, result, faults)
             case RemoteError():
                 is_right = work.error == "unlisted" and result.message == str(call.number)
+                is_right |= call.has_met_broken_worker and result.message == BROKEN
             case Overloaded():
                 is_right = elapsed >= work.start_timeout - 1e-6
                 if call.runs:

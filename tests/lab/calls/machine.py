@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from barnacle_trio import ConnectError
-from tests.lab.calls.ledger import STARVED_SECONDS, Call
+from tests.lab.calls.ledger import BROKEN, STARVED_SECONDS, Call
 from tests.lab.calls.plan import FAULT_SECONDS, TICK, Work
 from tests.lab.calls.versions import ListedError, Message, UnlistedError, Version, declare
 
@@ -39,6 +39,8 @@ class Machine:
         self.used_slots: Counter[str] = Counter()  # By function.
         self.times_full: Counter[str] = Counter()  # How often all slots were in use.
         self.suspended: Counter[str] = Counter()  # The calls that wait for a nested call.
+        self.broken_until = -math.inf
+        self.errors: Counter[tuple[Machine, str]] = Counter()  # Unlisted, by caller and function.
         self.pool = trio.Semaphore(self.plan.pool_size)
 
     def __str__(self) -> str:
@@ -172,11 +174,19 @@ class Machine:
 
     @contextmanager
     def running(self, *calls: Call):
-        """Count a call, or the calls of a batch, as running in one slot."""
+        """Count a call, or the calls of a batch, as running in one slot. Fail if it is broken."""
+        is_broken = self.ledger.now < self.broken_until
         for call in calls:
             call.running += 1
+            call.has_met_broken_worker |= is_broken
+            self.errors[call.caller, call.work.function] += (
+                is_broken or call.work.error == "unlisted"
+            )
         self.take_slot(calls[0])
         try:
+            if is_broken:
+                self.ledger.counts["calls on broken workers"] += len(calls)
+                raise UnlistedError(BROKEN)
             yield
         finally:
             for call in calls:

@@ -79,6 +79,7 @@ def names(prefix: str, count: int) -> tuple[str, ...]:
     return tuple(f"{prefix}{number}@memory" for number in range(count))
 
 
+CONNECTION_FAULTS = ["cut", "freeze", "disconnect"]
 # The faults of each profile that has random steps.
 FAULTS = {
     "calm": [],
@@ -86,8 +87,9 @@ FAULTS = {
     "drain": ["drain"],
     "stop": ["stop_serving"],
     "deploy": ["drain"],
-    "network": ["cut", "freeze", "disconnect"],
-    "chaos": ["drain", "stop_serving", "cut", "freeze", "disconnect", "kill", "unplug", "close"],
+    "network": CONNECTION_FAULTS,
+    "broken": ["break", "break", "drain"],  # A broken worker fails all calls, and stays up.
+    "chaos": ["drain", "stop_serving", *CONNECTION_FAULTS, "kill", "unplug", "close", "break"],
 }
 
 
@@ -121,6 +123,10 @@ class RandomPlanner:
         steps = [self.call_step(*self.make_call(0)) for _ in range(rng.randint(3, 25))]
         if FAULTS[plan.profile]:
             steps += [self.fault_step() for _ in range(rng.randint(1, 8))]
+
+        if plan.profile == "broken":  # One worker is broken from the start.
+            steps.append(Step(0, "break", plan.workers[0], seconds=self.pick([1, 3, 10, 30])))
+            steps += self.steady_load()
 
         if plan.profile == "hog":
             for name in ("f", "g"):

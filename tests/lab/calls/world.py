@@ -112,8 +112,11 @@ class World:
 
     async def inject(self, step: Step, machine: Machine) -> None:
         self.ledger.record(f"{step.action} {machine} (peer {step.peer}, {step.seconds} s)")
-        self.ledger.add_fault(step.action, step.seconds)
+        if step.action == "break":  # It is no excuse for a lost call, unlike the other faults.
+            machine.broken_until = self.ledger.now + step.seconds
+            return
 
+        self.ledger.add_fault(step.action, step.seconds)
         match step.action:
             case "cut":
                 await self.network.interrupt(step.node, step.peer, step.seconds)

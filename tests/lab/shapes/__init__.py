@@ -9,6 +9,7 @@ judge any change to the rules in ``barnacle_trio/_jobs``.
 
 from __future__ import annotations
 
+import logging
 import math
 import random
 import re
@@ -23,9 +24,8 @@ from tests.lab.shapes.ideal import run_ideal
 from tests.lab.shapes.model import Call, Outcome, Shape
 from tests.lab.shapes.nodes import run_on_nodes
 
-# Where the ideal queue serves this share of some traffic, the nodes may serve that much less.
+# Where the ideal queue serves this share of some traffic, `Shape.max_success_gap` applies.
 FULL_SERVICE = 0.99
-MAX_SUCCESS_GAP = 0.02
 # The nodes must reach this fraction of the ideal queue's useful slot time.
 MIN_USEFUL_RATIO = 0.9
 
@@ -65,13 +65,18 @@ def measure(shape: Shape, seed: int) -> tuple[str, list[str]]:
     random.seed(seed)  # The choice of a worker.
     trio._core._run._r.seed(seed)  # The order of runnable tasks.
     calls = shape.draw_calls(random.Random(seed))
-    outcomes, messages = trio.run(run_on_nodes, shape, calls, clock=MockClock(autojump_threshold=0))
+    clock = MockClock(autojump_threshold=0)
+    logging.disable(logging.ERROR)  # Overload and broken workers are logged.
+    try:
+        outcomes, messages = trio.run(run_on_nodes, shape, calls, clock=clock)
+    finally:
+        logging.disable(logging.NOTSET)
     real = summarize(shape, calls, outcomes)
     ideal = summarize(shape, calls, run_ideal(shape, calls))
 
     pairs = list(zip(real.success, ideal.success, strict=True))
     goals = {
-        "success": all(a >= b - MAX_SUCCESS_GAP for a, b in pairs if b >= FULL_SERVICE),
+        "success": all(a >= b - shape.max_success_gap for a, b in pairs if b >= FULL_SERVICE),
         "useful time": real.useful >= MIN_USEFUL_RATIO * ideal.useful,
         "messages": messages <= shape.max_messages,
         "wait": not real.mean_wait > shape.max_mean_wait,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from dataclasses import replace
 from math import inf
 
 from tests.lab.shapes.model import Shape, Traffic
@@ -131,5 +132,51 @@ def large_clusters():
         yield f"50 workers load={load}", Shape([traffic], 1.3, 0.3, workers=50, **goals)
 
 
-GROUPS = (run_times, timeouts, overloads, batches, nested_calls, large_clusters, grid)
+def broken_workers():
+    def one_of_three(traffic, seconds=90, *, until=inf, **options):
+        return Shape([traffic], seconds, 0, 3, broken_until={2: until}, **options, **goals)
+
+    goals = {"max_success_gap": 0.04}
+    for slots, callers, rate in [(1, 1, 14), (1, 8, 14), (4, 8, 56), (100, 1, 50), (100, 8, 50)]:
+        traffic = Traffic(rate, exactly(0.1), timeout=2, callers=range(callers))
+        yield f"broken worker slots={slots} callers={callers}", one_of_three(traffic, slots=slots)
+
+    traffic = Traffic(14, exactly(0.1), timeout=2)
+    yield "broken worker, stream", one_of_three(traffic, is_stream=True)
+    yield "broken worker, batch", one_of_three(replace(traffic, rate=56), batch=8)
+    yield "broken worker for 30 s", one_of_three(replace(traffic, rate=36), until=30, slots=2)
+    rare_calls = replace(traffic, rate=0.05, callers=[0])
+    yield "broken worker, a call every 20 s", one_of_three(rare_calls, 8000)
+    some_bad = replace(traffic, rate=56, bad_inputs=0.1)
+    yield "broken worker, and bad inputs", one_of_three(some_bad, slots=4)
+
+    rows = Traffic(1e6, exactly(0.1), callers=[0], uses_run_many=True, max_calls=3000)
+    for slots in (1, 100):
+        gap = 0.03 + slots / rows.max_calls
+        shape = Shape([rows], 50, 0, 8, slots, broken_until={0: inf}, max_success_gap=gap)
+        yield f"broken worker slots={slots}, run_many", shape
+
+
+def bad_inputs():
+    for share in (0.1, 0.5, 0.9, 1):
+        traffic = Traffic(48, exactly(0.1), timeout=2, callers=range(4), bad_inputs=share)
+        yield f"bad inputs share={share}", Shape([traffic], 90, 0, 3, 2, max_success_gap=0)
+
+    long = Traffic(100, exactly(3600), callers=[0], max_calls=1)
+    bad = Traffic(100, exactly(0.01), callers=[0], period=(1, inf), max_calls=3, bad_inputs=1)
+    good = Traffic(100, exactly(0.01), timeout=1.5, callers=[0], period=(2, inf), max_calls=1)
+    yield "bad inputs beside a long call", Shape([long, bad, good], 5, 0)
+
+
+GROUPS = (
+    run_times,
+    timeouts,
+    overloads,
+    batches,
+    nested_calls,
+    large_clusters,
+    broken_workers,
+    bad_inputs,
+    grid,
+)
 SHAPES = dict(itertools.chain.from_iterable(group() for group in GROUPS))

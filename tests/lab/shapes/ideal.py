@@ -2,12 +2,14 @@
 
 It knows what the nodes know: each call's node and deadline, and the mean run time. Nodes take
 turns, and a node's calls keep their order. It drops a call that has waited until less than the mean
-run time is left, and cancels a running call at its timeout.
+run time is left, and cancels a running call at its timeout. It also knows which workers are broken,
+and gives them no calls.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 import random
 import statistics
 from collections import deque
@@ -25,8 +27,12 @@ def run_ideal(shape: Shape, calls: list[Call]) -> dict[int, Outcome]:
 
     outcomes: dict[int, Outcome] = {}
     lanes: dict[int, deque[Call]] = {}  # By caller, in the order of their turns.
-    free_slots = [worker for worker in range(shape.workers) for _ in range(shape.slots)]
+    slots = [worker for worker in range(shape.workers) for _ in range(shape.slots)]
+    free_slots = [worker for worker in slots if worker not in shape.broken_until]
     events = [(call.at, ARRIVAL, call.number) for call in calls]
+    for worker in slots:
+        if shape.broken_until.get(worker, math.inf) < math.inf:
+            heapq.heappush(events, (shape.broken_until[worker], FREE_SLOT, worker))
 
     def take_next(now: float) -> Call | None:
         for caller in list(lanes):

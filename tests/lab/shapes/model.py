@@ -20,6 +20,8 @@ class Traffic:
     callers: Sequence[int] = range(3)
     period: tuple[float, float] = (0, inf)
     uses_run_many: bool = False  # Each caller then has one block for all these calls.
+    max_calls: float = inf
+    bad_inputs: float = 0  # The share of the calls that raise an unlisted exception everywhere.
 
 
 class Call(NamedTuple):
@@ -28,10 +30,11 @@ class Call(NamedTuple):
     traffic: Traffic
     caller: int
     seconds: float
+    is_bad_input: bool
 
 
 class Outcome(NamedTuple):
-    is_ok: bool
+    is_ok: bool  # For a bad input, an error is the right outcome.
     ended_at: float
 
 
@@ -55,7 +58,9 @@ class Shape:
     pool: int = 0  # The size of a pool that this function uses around its nested call.
     first_run_time: float | None = None
     slowdown: dict[int, float] = field(default_factory=dict)  # By worker.
+    broken_until: dict[int, float] = field(default_factory=dict)  # It fails each call immediately.
 
+    max_success_gap: float = 0.02  # To the ideal queue, for traffic that this serves in full.
     max_messages: float = inf  # For each call.
     max_mean_wait: float = inf
 
@@ -73,8 +78,13 @@ class Shape:
         arrivals = []
         for traffic in self.traffic:
             at, end = traffic.period
+            last = len(arrivals) + traffic.max_calls
             while (at := at + rng.expovariate(traffic.rate)) < min(end, self.seconds):
-                arrivals.append((at, traffic, rng.choice(traffic.callers), traffic.run_time(rng)))
+                if len(arrivals) == last:
+                    break
+                caller, seconds = rng.choice(traffic.callers), traffic.run_time(rng)
+                is_bad_input = traffic.bad_inputs > 0 and rng.random() < traffic.bad_inputs
+                arrivals.append((at, traffic, caller, seconds, is_bad_input))
 
         arrivals.sort(key=lambda arrival: arrival[0])
         calls = [Call(number, *arrival) for number, arrival in enumerate(arrivals)]

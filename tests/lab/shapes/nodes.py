@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, nullcontext
+import math
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, contextmanager, nullcontext
 from unittest import mock
 
 import trio
 
-from barnacle_trio import Node, RemoteFunction, current_node, remote
+from barnacle_trio import Node, RemoteError, RemoteFunction, current_node, remote
 from barnacle_trio._jobs.endpoint import Endpoint
 from tests.lab.calls.network import Network
 from tests.lab.shapes.model import Call, Outcome, Shape, Traffic
+
+# Seconds between the start of the workers and that of the calls.
+START_DELAY = 1
 
 
 @remote
@@ -29,9 +32,15 @@ async def items(number: int) -> AsyncIterator[int]:
 
 
 def implement_work(shape: Shape, calls: list[Call], worker: int) -> RemoteFunction:
+    repaired_at = trio.current_time() + START_DELAY + shape.broken_until.get(worker, -math.inf)
+
     async def run_batch(numbers):
+        if trio.current_time() < repaired_at:
+            raise OSError("no space left on device")
         with trio.CancelScope(shield=shape.is_plain):
             await trio.sleep(shape.run_time([calls[number] for number in numbers], worker))
+        if any(calls[number].is_bad_input for number in numbers):
+            raise ValueError("bad input")
         return numbers
 
     async def run_one(number):
@@ -86,8 +95,8 @@ class Load:
     async def _run_many(self, node: Node, function: RemoteFunction, calls: list[Call]) -> None:
         async with node.run_many(function, self._numbers(calls)) as done:
             async for job in done:
-                assert job.result == job.argument
-                self._record(job.argument, is_ok=True)
+                with self._recording(job.argument):
+                    assert job.result == job.argument
 
     async def _run_each(self, node: Node, function: RemoteFunction, calls: list[Call]) -> None:
         async with trio.open_nursery() as nursery:
@@ -95,18 +104,24 @@ class Load:
                 nursery.start_soon(self._run_one, node, function, number)
 
     async def _run_one(self, node: Node, function: RemoteFunction, number: int) -> None:
-        try:
+        with self._recording(number):
             if self.shape.is_stream:
                 async with node.stream(function, number) as stream:
                     assert [item async for item in stream] == [number]
             else:
                 assert await node.run(function, number) == number
-        except TimeoutError:
-            self._record(number, is_ok=False)
-        else:
-            self._record(number, is_ok=True)
 
-    def _record(self, number: int, *, is_ok: bool) -> None:
+    @contextmanager
+    def _recording(self, number: int) -> Iterator[None]:
+        is_ok = True
+        try:
+            yield
+        except TimeoutError:
+            is_ok = False
+        except RemoteError as error:
+            if error.type_name not in ("OSError", "ValueError"):
+                raise
+            is_ok = self.calls[number].is_bad_input
         self.outcomes[number] = Outcome(is_ok, trio.current_time() - self.start)
 
 
@@ -122,8 +137,6 @@ async def run_on_nodes(shape: Shape, calls: list[Call]) -> tuple[dict[int, Outco
         send(*args)
 
     async with AsyncExitStack() as stack:
-        logging.disable(logging.WARNING)
-        stack.callback(logging.disable, logging.NOTSET)
 
         async def open_nodes(role: str, count: int) -> list[Node]:
             names = [f"{role}{number}@memory" for number in range(count)]
@@ -142,7 +155,7 @@ async def run_on_nodes(shape: Shape, calls: list[Call]) -> tuple[dict[int, Outco
                 await serving.start(node.serve, implement_front(shape))
                 for caller in callers:
                     await caller.connect(node.name)
-            await trio.sleep(1)
+            await trio.sleep(START_DELAY)
 
             load = Load(shape, calls, callers)
             with mock.patch.object(Endpoint, "send", send_and_count):
