@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from heapq import heapify, heappop, heappush
 from itertools import count
+from typing import Any
 
 from barnacle_trio._names import NodeName
 from .peers import PeerRecord
@@ -18,7 +19,9 @@ class DialQueue:
     """A priority queue of dials, with a limited number of slots for dials in flight.
 
     Peers that seem to be restarting come first, then peers that were never dialled, then the rest.
-    Within each class, the dial that has been due longest comes first, so that no peer starves.
+    Within each class, the dial that has been due longest comes first. A dial that is *overdue*,
+    because it became due before a time that the caller gives, comes before all classes. So no peer
+    starves.
 
     Heap entries contain only numbers, so the garbage collector does not track them. An entry ends
     with a ticket number and is valid only while a peer holds that ticket. Stale entries are
@@ -34,6 +37,7 @@ class DialQueue:
         self._peers_by_ticket: dict[int, PeerRecord] = {}
         self._scheduled: list[tuple[float, int]] = []  # a heap ordered by time
         self._due: list[tuple[bool, bool, float, int]] = []  # a heap ordered by priority
+        self._due_by_time: list[tuple[float, int]] = []  # the same dials, ordered by time
 
     def __contains__(self, name: NodeName) -> bool:
         """Return whether a dial of the peer is scheduled or in flight."""
@@ -41,6 +45,9 @@ class DialQueue:
 
     def is_dialling(self, name: NodeName) -> bool:
         return name in self._in_flight
+
+    def due_at(self, name: NodeName) -> float:
+        return self._in_flight[name]
 
     def next_attempt(self, name: NodeName) -> float | None:
         return self._entries[name][0] if name in self._entries else None
@@ -55,7 +62,8 @@ class DialQueue:
 
         self._peers_by_ticket[ticket] = peer
         heappush(self._scheduled, (when, ticket))
-        if len(self._scheduled) + len(self._due) > 4 * len(self._peers) + 64:
+        entry_count = len(self._scheduled) + max(len(self._due), len(self._due_by_time))
+        if entry_count > 4 * len(self._peers) + 64:
             self._discard_stale_entries()
 
     def unschedule(self, name: NodeName) -> None:
@@ -69,15 +77,11 @@ class DialQueue:
             if self._entries[peer.name][0] > now + limit and not peer.is_suspended(now):
                 self.schedule(peer, now + rng() * limit)
 
-    def take(
-        self, now: float, is_wanted: Callable[[PeerRecord], bool], *, limit: float = math.inf
-    ) -> list[PeerRecord]:
+    def take(self, limit: float, overdue_before: float) -> list[PeerRecord]:
         """Remove up to ``limit`` peers that are due. Each one has a slot until `release`."""
-        self._promote_due(now, is_wanted)
-
         taken: list[PeerRecord] = []
         while len(self._in_flight) < self._max_dials and len(taken) < limit:
-            peer = self.peek()
+            peer = self.peek(overdue_before)
             if peer is None:
                 break
 
@@ -86,21 +90,20 @@ class DialQueue:
             taken.append(peer)
         return taken
 
-    def release(self, name: NodeName) -> float:
-        """Free the slot of a peer's dial, and return the time at which that dial was due."""
-        return self._in_flight.pop(name)
+    def release(self, name: NodeName) -> None:
+        """Free the slot of a peer's dial."""
+        del self._in_flight[name]
 
     def next_deadline(self) -> float:
         """Return the time at which the next scheduled dial is due, or infinity if there is none."""
-        while self._scheduled:
-            when, ticket = self._scheduled[0]
-            if ticket in self._peers_by_ticket:
-                return when
-            heappop(self._scheduled)
-        return math.inf
+        return self._earliest(self._scheduled)
 
-    def peek(self) -> PeerRecord | None:
+    def peek(self, overdue_before: float) -> PeerRecord | None:
         """Return the highest-priority peer that is due for a dial, leaving it in the queue."""
+        if self._earliest(self._due_by_time) < overdue_before:
+            _when, ticket = self._due_by_time[0]
+            return self._peers_by_ticket[ticket]
+
         while self._due:
             peer = self._peers_by_ticket.get(self._due[0][-1])
             if peer is not None:
@@ -108,7 +111,7 @@ class DialQueue:
             heappop(self._due)
         return None
 
-    def _promote_due(self, now: float, is_wanted: Callable[[PeerRecord], bool]) -> None:
+    def promote_due(self, now: float, is_wanted: Callable[[PeerRecord], bool]) -> None:
         """Move dials whose time has come to the priority heap."""
         for _ in range(MAX_PROMOTIONS_PER_CALL):
             if not self._scheduled or self._scheduled[0][0] > now:
@@ -121,11 +124,21 @@ class DialQueue:
 
             if is_wanted(peer):
                 heappush(self._due, (not peer.is_urgent(now), not peer.is_new(now), when, ticket))
+                heappush(self._due_by_time, (when, ticket))
             else:
                 self.unschedule(peer.name)
 
+    def _earliest(self, heap: list[tuple[float, int]]) -> float:
+        """Discard stale entries from the top of a heap. Return its first time, or infinity."""
+        while heap:
+            when, ticket = heap[0]
+            if ticket in self._peers_by_ticket:
+                return when
+            heappop(heap)
+        return math.inf
+
     def _discard_stale_entries(self) -> None:
-        self._scheduled = [entry for entry in self._scheduled if entry[-1] in self._peers_by_ticket]
-        self._due = [entry for entry in self._due if entry[-1] in self._peers_by_ticket]
-        heapify(self._scheduled)
-        heapify(self._due)
+        heaps: list[list[Any]] = [self._scheduled, self._due, self._due_by_time]
+        for heap in heaps:
+            heap[:] = [entry for entry in heap if entry[-1] in self._peers_by_ticket]
+            heapify(heap)

@@ -6,15 +6,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from barnacle_trio import (
-    FixedPort,
-    NodeDown,
-    NodeName,
-    NodeUp,
-    PeerUnreachable,
-    custom_transport,
-    open_node,
-)
+from barnacle_trio import NodeDown, NodeName, NodeUp, PeerUnreachable
 from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle
 from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
@@ -214,29 +206,13 @@ async def test_refresh_does_not_lengthen_quarantine(autojump_clock):
         assert trio.current_time() == 5
 
 
-@pytest.mark.parametrize(
-    ("abilities", "location", "longest"),
-    [(["locate"], 1, 320), (["locate"], None, 60), ([], 1, 60)],
-)
-async def test_quarantine_is_short_without_lookups(abilities, location, longest, autojump_clock):
+@pytest.mark.parametrize(("abilities", "location"), [(["locate"], 1), (["locate"], None), ([], 1)])
+async def test_quarantine_lasts_at_most_a_minute(abilities, location, autojump_clock):
     transport = FakeTransport(abilities=["subscribe", *abilities])
     transport.peer(A).on_connect = CookieRejected("no", location=location)
     async with open_world(A, transport=transport, poll_interval=100) as world:
         await trio.sleep(700)
-    assert max(b - a for a, b in pairwise(world.transport.dials_of(A))) == longest
-
-
-async def test_quarantine_is_short_with_fixed_port(autojump_clock, port):
-    async def refuse(_name):
-        await trio.lowlevel.checkpoint()
-        raise CookieRejected("no", location=port)
-
-    async with open_node("me@127.0.0.1", cookie="c" * 20, epmd=FixedPort(port)) as node:
-        transport = custom_transport(node, connect=refuse)
-        transport.locate = node.locate
-        async with open_world(A, transport=transport) as world:
-            await trio.sleep(150)
-            assert world.barnacle.status().peers[A].failures == 6, "at 0, 5, 15, 35, 75 and 135 s"
+    assert max(b - a for a, b in pairwise(world.transport.dials_of(A))) == 60
 
 
 async def test_restart_ends_quarantine(autojump_clock):
@@ -395,6 +371,48 @@ async def test_new_peer_preempts_lost_peers(autojump_clock):
         started = trio.current_time()
         await world.barnacle.nodes.wait_value(lambda nodes: A in nodes)
         assert trio.current_time() - started <= 5 * 1.1 + 2
+
+
+@pytest.mark.parametrize(("count", "max_dials"), [(4, 4), (100, 64)])
+async def test_lost_peers_do_not_keep_preempting_each_other(count, max_dials, autojump_clock):
+    old = make_names(count, "old")
+    async with open_connected(A, *old, max_dials=max_dials) as world:
+        await trio.sleep(40)
+        world.transport.dials.clear()
+        for name in old:
+            world.transport.peer(name).on_connect = HANG
+            world.transport.lose(name)
+        await trio.sleep(0.5)
+        world.transport.lose(A)
+        with trio.fail_after(1):
+            await world.barnacle.wait_for_nodes(1)
+        await trio.sleep(5)
+        assert len(world.transport.dials) <= 2 * count
+
+
+@pytest.mark.parametrize("max_dials", [1, 4])
+async def test_restarting_peers_cannot_keep_all_slots(max_dials, autojump_clock):
+    old = make_names(2 * max_dials, "old")
+    async with open_connected(*old, max_dials=max_dials, dial_timeout=2) as world:
+        for name in old:
+            world.transport.peer(name).delay = 0.8
+            world.transport.lose(name, gone=True)
+        world.transport.come_back(A)
+        world.transport.peer(A).delay = 1.5
+        world.strategy.answer = [*old, A]
+        with trio.fail_after(5 + (1 + 3 * 3) * 2):
+            await world.barnacle.wait_for_nodes(1)
+
+
+async def test_lost_peer_comes_first_after_a_pause(autojump_clock):
+    async with open_connected(A, silent=make_names(10, "silent"), max_dials=2) as world:
+        await trio.sleep(40)
+        await world.barnacle.pause()
+        await trio.sleep(600)
+        world.transport.lose(A)
+        await world.barnacle.resume()
+        with trio.fail_after(1):
+            await world.barnacle.wait_for_nodes(1)
 
 
 class UncancellableTransport(FakeTransport):

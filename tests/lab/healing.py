@@ -31,8 +31,7 @@ from tests.support.process import ROOT
 PRIORITY_PERIOD = 60
 LEAVE_COOLDOWN = 10
 FIRST_QUARANTINE = 5
-MAX_QUARANTINE = 3600
-MAX_BLIND_QUARANTINE = 60
+MAX_QUARANTINE = 60
 MAX_RESTART_DELAY = 5
 
 CHECK_INTERVAL = 1
@@ -49,10 +48,12 @@ def reconnect_bound(options, peers, preferred):
     """Return the seconds within which a reachable peer is connected.
 
     ``peers`` counts the peers that are dialled, and ``preferred`` the others among them that are
-    new or were lost recently.
+    new or were lost recently. The bound is lower while those cannot take all slots.
     """
     slots = options["max_dials"]
-    turns = 1 if peers <= slots else ceil((peers - preferred) / (slots - preferred))
+    turns = 1 if peers <= slots else 3 * ceil(peers / slots)
+    if preferred < slots:
+        turns = min(turns, ceil((peers - preferred) / (slots - preferred)))
     backoff = max(options["poll_interval"], 2, peers / 50)
     return backoff + (1 + turns) * options["dial_timeout"]
 
@@ -82,10 +83,19 @@ class Network(FakeTransport):
 
     async def connect(self, name):
         peer = self.world.peers[name]
+        deadline = trio.current_effective_deadline()
+        self.world.spare_dials += not peer.is_tried
         try:
             await super().connect(name)
+        except trio.Cancelled:
+            if trio.current_time() < deadline:
+                self.world.record_wasted_dial()
+            raise
         except bt.HandshakeRefused as refusal:
             self.world.record_refusal(peer, refusal)
+            raise
+        except bt.PeerUnreachable:
+            self.world.spare_dials += 1
             raise
         finally:
             peer.is_tried = name not in self.connected
@@ -116,7 +126,9 @@ class World:
 
         self.live = [Peer(f"live{number}@h") for number in range(rng.randint(1, 4))]
         silent = [Peer(f"silent{number}@h", False) for number in range(rng.choice([0, 3, 10, 20]))]
-        self.peers = {peer.name: peer for peer in [*self.live, *silent]}
+        self.pods = [Peer(f"pod{number}@h") for number in range(rng.choice([0, 0, 4, 10, 70]))]
+        self.peers = {peer.name: peer for peer in [*self.live, *silent, *self.pods]}
+        self.network.come_back(*(pod.name for pod in self.pods))
         for peer in self.live:
             self.network.come_back(peer.name)
             self.network.peer(peer.name).delay = rng.choice([0, 0.01, 0.01, 1.5])
@@ -132,6 +144,7 @@ class World:
         self.nodes = set()  # according to the events
         self.closed_at = 0
         self.was_stopped = False  # The current barnacle was shut down or drained.
+        self.spare_dials = 0  # see `record_wasted_dial`
         self.history = []
         self.violations = {}
 
@@ -214,7 +227,10 @@ class World:
     async def take_steps(self):
         """Cause faults, repair them all, and wait for longer than the bound."""
         steps = [self.break_peer, self.repair_peer, self.change_strategy, self.control]
-        for step in self.rng.choices(steps, [4, 3, 2, 4], k=self.rng.randint(3, 14)):
+        steps = self.rng.choices(steps, [4, 3, 2, 4], k=self.rng.randint(3, 14))
+        if self.pods:
+            steps.insert(self.rng.randrange(len(steps)), self.delete_pods)
+        for step in steps:
             # Some steps are simultaneous, and some outlast the fast retries after a loss.
             await trio.sleep(self.rng.choice([0, 1, 10, 10, 100]) * self.rng.random())
             step()
@@ -226,15 +242,35 @@ class World:
             self.repair_peer(peer)
         self.nursery.start_soon(self.call, "resume", inf)
 
-        longest = reconnect_bound(self.options, len(self.peers), 0)
-        with trio.move_on_after(PRIORITY_PERIOD + MAX_BLIND_QUARANTINE + 2 * longest):
+        live = {peer.name for peer in self.live}
+        longest = reconnect_bound(self.options, len(self.peers), len(self.peers))
+        with trio.move_on_after(MAX_QUARANTINE + 2 * longest):
             await trio.sleep(2 * MAX_RESTART_DELAY)
-            while self.state != "closed" and len(self.nodes) < len(self.live):  # noqa: ASYNC110
+            while self.state != "closed" and not live <= self.nodes:  # noqa: ASYNC110
                 await trio.sleep(CHECK_INTERVAL)
 
-    def break_peer(self):
+    def delete_pods(self):
+        """Lose many peers together, for good, and soon afterwards one that stays reachable."""
+        fault = self.rng.choice(["drop packets", "drop packets", "fail slowly"])
+        self.log(f"{len(self.pods)} pods are lost, and {fault}")
+        for pod in self.pods:
+            pod.lost_at = trio.current_time()
+            self.network.lose(pod.name, gone=True)
+            if fault == "drop packets":
+                self.network.peer(pod.name).on_connect = HANG
+            else:
+                self.network.peer(pod.name).delay = 0.8
+
+        async def lose_one_more():
+            await trio.sleep(self.rng.random())
+            self.break_peer("drops its connection")
+
+        self.nursery.start_soon(lose_one_more)
+
+    def break_peer(self, fault=None):
         peer = self.rng.choice(self.live)
-        fault = self.rng.choice(["crashes", "hangs", "refuses", "drains", "drops its connection"])
+        faults = ["crashes", "hangs", "refuses", "drains", "drops its connection"]
+        fault = fault or self.rng.choice(faults)
         self.log(f"{peer.name} {fault}")
         fake = self.network.peer(peer.name)
         now = trio.current_time()
@@ -314,10 +350,19 @@ class World:
         longest = (
             now - peer.first_refused_at + FIRST_QUARANTINE
         ) * 2**peer.connections_since_refusal
-        can_locate = hasattr(self.network, "locate") and refusal.location is not None
-        peer.excused_until = now + min(
-            longest, MAX_QUARANTINE if can_locate else MAX_BLIND_QUARANTINE
-        )
+        peer.excused_until = now + min(longest, MAX_QUARANTINE)
+
+    def record_wasted_dial(self):
+        """Bound the number of dials that are cancelled before their timeout, and then repeated.
+
+        Only a peer's first dial, or one to a host that has responded, may take another's slot. Each
+        of these adds to `spare_dials`. So hosts that drop packets cannot keep each other dialling.
+        """
+        if self.state != "running" or self.nursery.cancel_scope.cancel_called:
+            return
+        self.spare_dials -= 1
+        if self.spare_dials < -len(self.peers):
+            self.violate("dials", "dials keep cancelling each other")
 
     async def check_periodically(self):
         while True:
@@ -342,9 +387,8 @@ class World:
         ]
         for peer in self.live:
             others = len(preferred) - (peer in preferred)
-            has_slot = others < self.options["max_dials"]
             is_due = peer.is_healthy and peer.name in self.discovered and now >= peer.excused_until
-            if not (self.state == "running" and is_due and has_slot and peer in absent):
+            if not (self.state == "running" and is_due and peer in absent):
                 peer.waiting_since = None
                 continue
 
