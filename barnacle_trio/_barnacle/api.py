@@ -22,7 +22,7 @@ from barnacle_trio._strategy import (
     check_strategy,
 )
 from barnacle_trio._supervisor import ChildFunction, ChildSpec, HoldsResources, Restart
-from barnacle_trio._transport import Transport, unwrap_transport
+from barnacle_trio._transport import Transport, supports, unwrap_transport
 from barnacle_trio._util.background import open_background
 from .barnacle import Barnacle
 from .listeners import clone_listener
@@ -43,15 +43,20 @@ class OnceOptions(TypedDict, total=False):
     max_dials: int
 
 
-class BarnacleOptions(OnceOptions, total=False):
-    """All options of a barnacle except its name; see `open_barnacle`."""
+class _PlainOptions(OnceOptions, total=False):
+    """The options that `Options` takes as the user has given them."""
 
     registered_name: str | None
     poll_interval: float
     listener: ListenerOption
-    prune: Prune | Literal["auto"]
     prune_after: float
     restart_policy: RestartPolicy
+
+
+class BarnacleOptions(_PlainOptions, total=False):
+    """All options of a barnacle except its name; see `open_barnacle`."""
+
+    prune: Prune | Literal["auto"]
 
 
 def open_barnacle(
@@ -114,26 +119,43 @@ def open_barnacle(
         The block was cancelled. The cause is the last crash, or a group of that crash and the
         block's own error.
     """
-    return _open(_validate(**locals()))
+    config = _validate(
+        strategy,
+        transport,
+        name=name,
+        registered_name=registered_name,
+        poll_interval=poll_interval,
+        listener=listener,
+        prune=prune,
+        prune_after=prune_after,
+        max_prune=max_prune,
+        discovery_timeout=discovery_timeout,
+        dial_timeout=dial_timeout,
+        max_dials=max_dials,
+        restart_policy=restart_policy,
+    )
+    return _open(config)
 
 
 def _validate(
     strategy: AnyStrategy,
     transport: Transport,
     *,
+    name: str,
     prune: Prune | Literal["auto"] = "auto",
-    **options: Any,
+    **options: Unpack[_PlainOptions],
 ) -> BarnacleConfig:
     """Validate the user's arguments, or raise `ConfigurationError`."""
     check_strategy(strategy)
     local = check_transport(transport, options.get("registered_name"))
-    validated = Options(prune=_resolve_prune(transport, prune), **options)
+    validated = Options(name=name, prune=_resolve_prune(transport, prune), **options)
     return BarnacleConfig(strategy, transport, local, validated)
 
 
 def _resolve_prune(transport: Transport, prune: Prune | Literal["auto"]) -> Prune:
     """Resolve ``"auto"``, and reject pruning on a node that is a member of ``global``."""
-    if not getattr(unwrap_transport(transport), "is_member", False):
+    base = unwrap_transport(transport)
+    if not (supports(base, "is_member") and base.is_member):
         return DEFAULTS.prune if prune == "auto" else prune
     if prune not in ("auto", "never"):
         raise ConfigurationError(

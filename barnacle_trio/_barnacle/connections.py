@@ -12,12 +12,13 @@ from barnacle_trio._errors import DisconnectError, DiscoveryError, WrongNode
 from barnacle_trio._events import NodeDown, NodeUp, RefreshResult
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName
-from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
+from barnacle_trio._status.tracker import PEER_BATCH_SIZE
 from barnacle_trio._strategy import Discovery, partition_names
 from barnacle_trio._transport import PeerChange, PeerDown, PeerDownReason, supports
 from barnacle_trio._util.user_code import log_cleanup_errors
 from barnacle_trio._util.values import SettableValue
 from .dials import DialTasks
+from .hooks import hooks_of
 from .options import BarnacleConfig
 from .pacing import Pacing
 from .plan import Plan
@@ -45,7 +46,7 @@ class Connections:
         self._plan = plan
         self._pacing = pacing
         self._emit = emit
-        self._overview = overview_of(config.transport, config.local)
+        self._overview = hooks_of(config.transport, config.local).overview
         self._is_subscribed = supports(config.transport, "subscribe")
 
         self.nodes: SettableValue[frozenset[NodeName]] = SettableValue(frozenset())

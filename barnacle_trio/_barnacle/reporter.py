@@ -18,9 +18,10 @@ from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import PeerIntent
 from barnacle_trio._status.journal import Timestamp
 from barnacle_trio._status.model import AnswerKind, DiscoveryStatus, PeerStatus, utc
-from barnacle_trio._status.tracker import PEER_BATCH_SIZE, overview_of
-from barnacle_trio._strategy import Discovery, DiscoveryWarmingUp, strategy_label
+from barnacle_trio._status.tracker import PEER_BATCH_SIZE
+from barnacle_trio._strategy import Discovery, DiscoveryWarmingUp, strategy_label, traits_of
 from barnacle_trio._util.logs import CrashLimiter, SkippedItemsLog
+from .hooks import hooks_of
 from .options import BarnacleConfig
 from .plan import Plan
 from .pruning import Postponement, PostponementCause
@@ -62,7 +63,7 @@ class Reporter:
         self.stats = RoundStats()
         self._config = config
         self._plan = plan
-        self._overview = overview_of(config.transport, config.local)
+        self._overview = hooks_of(config.transport, config.local).overview
         self._journal = self._overview.journal
         self._log = partial(self._journal.record, barnacle=self.name)
 
@@ -193,9 +194,10 @@ class Reporter:
             self._log("alone", logging.WARNING, text)
             return False
 
-        hint = MULTICAST_HINT if getattr(strategy, "uses_multicast", False) else ""
+        traits = traits_of(strategy)
+        hint = MULTICAST_HINT if traits.uses_multicast else ""
         other_name = "friend" if local.basename != "friend" else "another"
-        argument = "local-epmd" if getattr(strategy, "is_local_epmd", False) else f"epmd:{local}"
+        argument = "local-epmd" if traits.is_local_epmd else f"epmd:{local}"
         text = (
             f"{local} is alone: {label} found no peers. Checking again every "
             f"{options.poll_interval:g} s. {hint}To try it, start another node "

@@ -26,6 +26,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import trio
 
+from barnacle_trio._barnacle.hooks import NodeHooks
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._global.names import Result
@@ -40,7 +41,6 @@ from barnacle_trio._remote.reading import open_stream
 from barnacle_trio._remote.workers import find_workers
 from barnacle_trio._restarts import RestartPolicy
 from barnacle_trio._status.model import NodeStatus
-from barnacle_trio._status.tracker import Overview
 from barnacle_trio._streams.reader import StreamReader
 from barnacle_trio._transport import PeerChange
 from barnacle_trio._util.background import open_background
@@ -80,23 +80,13 @@ class Node:
         self._serving = ServingNode(self)
 
     @property
-    def _overview_(self) -> Overview:
-        """The hook by which barnacles find the peer tracker of their transport."""
-        return self._runtime.overview
-
-    @property
-    def _closed_(self) -> trio.Event:
-        """The hook by which barnacles learn that their transport has drained or closed."""
-        return self._runtime.cluster.work.node_closed
-
-    @property
-    def _has_fixed_port_(self) -> bool:
-        """The hook by which barnacles learn that `locate` cannot show a peer's restart."""
-        return self._runtime.network.has_fixed_port
-
-    def _is_draining_(self, peer: NodeName) -> bool:
-        """The hook by which barnacles learn that pruning a peer would cut its drain short."""
-        return is_peer_draining(self._runtime, peer)
+    def _hooks_(self) -> NodeHooks:
+        """What barnacles need from a node, beyond the methods of a transport."""
+        return NodeHooks(
+            overview=self._runtime.overview,
+            closed=self._runtime.cluster.work.node_closed,
+            is_draining=partial(is_peer_draining, self._runtime),
+        )
 
     # -- identity, connections and status ----------------------------------------------------------
 

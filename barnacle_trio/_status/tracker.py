@@ -9,14 +9,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from heapq import nsmallest
 from typing import Any, Protocol
-from weakref import WeakValueDictionary
 
 import trio
 
 from barnacle_trio._events import DownReason, PeerState
 from barnacle_trio._formatting import one_line
 from barnacle_trio._names import NodeName
-from barnacle_trio._transport import unwrap_transport
 from .conditions import (
     CONDITION_ORDER,
     CONNECTED,
@@ -74,20 +72,6 @@ class StatusSource(Protocol):
     def name(self) -> str: ...
     def info(self, now: float) -> BarnacleInfo: ...
     def peers(self, of: Collection[NodeName] | None = None) -> dict[str, PeerStatus]: ...
-
-
-# The overviews of transports that are not nodes, keyed by `id` because a transport may be
-# unhashable. Every owner of an overview also keeps the transport alive, so an id is not reused.
-_transport_overviews: WeakValueDictionary[int, Overview] = WeakValueDictionary()
-
-
-def overview_of(transport: object, local: NodeName) -> Overview:
-    """Return the overview that all barnacles on a transport share. A `Node` already has one."""
-    base = unwrap_transport(transport)
-    overview = getattr(base, "_overview_", None)
-    if isinstance(overview, Overview):
-        return overview
-    return _transport_overviews.setdefault(id(base), Overview(local))
 
 
 # The fields of a `Change`. The garbage collector does not track tuples of plain values.

@@ -1,0 +1,35 @@
+"""What a barnacle gets from a `Node`, and what it uses in its place with other transports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+import trio
+
+from barnacle_trio._names import NodeName
+from barnacle_trio._status.tracker import Overview
+from barnacle_trio._transport import unwrap_transport
+
+
+@dataclass(frozen=True, slots=True)
+class NodeHooks:
+    """The attribute ``_hooks_`` of a `Node`. The defaults hold for all other transports."""
+
+    overview: Overview  # All barnacles on a transport share it.
+    closed: trio.Event | None = None  # It is set once the node has drained or closed.
+    is_draining: Callable[[NodeName], bool] = lambda _peer: False
+
+
+# The overviews of transports that are not nodes, keyed by `id` because a transport may be
+# unhashable. Every owner of an overview also keeps the transport alive, so an id is not reused.
+_overviews: WeakValueDictionary[int, Overview] = WeakValueDictionary()
+
+
+def hooks_of(transport: object, local: NodeName) -> NodeHooks:
+    base = unwrap_transport(transport)
+    hooks = getattr(base, "_hooks_", None)
+    if isinstance(hooks, NodeHooks):
+        return hooks
+    return NodeHooks(_overviews.setdefault(id(base), Overview(local)))
