@@ -92,6 +92,7 @@ class Network(FakeTransport):
                 self.world.record_wasted_dial()
             raise
         except bt.HandshakeRefused as refusal:
+            self.world.spare_dials += 1
             self.world.record_refusal(peer, refusal)
             raise
         except bt.PeerUnreachable:
