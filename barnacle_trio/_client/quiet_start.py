@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from barnacle_trio import Barnacle
 
 MAX_HELD_WARNINGS = 100
+# The warnings that a worker's start can resolve: those of this logger, and these events.
+DIALS_LOGGER = "barnacle_trio.dials"
+HELD_EVENTS = frozenset({"alone", "discovery_failed", "discovery_partial"})
 
 _current: ContextVar[QuietStart | None] = ContextVar("quiet start", default=None)
 
@@ -36,14 +39,19 @@ class QuietStart:
             _current.reset(token)
 
     async def run(self, barnacle: Barnacle, timeout: float) -> None:  # noqa: ASYNC109 - no cancellation
-        """Wait for a connection. Then log the warnings, unless their causes have gone away."""
-        with trio.move_on_after(timeout) as scope:
-            await barnacle.nodes.wait_value(bool)
+        """Hold the warnings until a node is connected, the timeout ends, or this is cancelled."""
+        try:
+            with trio.move_on_after(timeout):
+                await barnacle.nodes.wait_value(bool)
+        finally:
+            self._release(barnacle)
 
+    def _release(self, barnacle: Barnacle) -> None:
+        """Log the warnings, unless their causes have gone away."""
         self._is_over = True
         status = barnacle.status()
         errors = [status.last_error, *(peer.last_error for peer in status.peers.values())]
-        if scope.cancelled_caught or any(errors):
+        if not barnacle.nodes.value or any(errors):
             for record in self._held:
                 logging.getLogger(record.name).handle(record)
         self._held.clear()
@@ -51,6 +59,8 @@ class QuietStart:
     def hold(self, record: logging.LogRecord) -> bool:
         """Hold a record back if it is an early warning, and return whether it was."""
         if self._is_over or record.levelno != logging.WARNING:
+            return False
+        if record.name != DIALS_LOGGER and vars(record).get("barnacle.event") not in HELD_EVENTS:
             return False
         self._held.append(record)
         return True
@@ -62,4 +72,4 @@ def _may_log_now(record: logging.LogRecord) -> bool:
 
 
 logging.getLogger("barnacle_trio.barnacle").addFilter(_may_log_now)
-logging.getLogger("barnacle_trio.dials").addFilter(_may_log_now)
+logging.getLogger(DIALS_LOGGER).addFilter(_may_log_now)

@@ -5,9 +5,18 @@ import asyncio
 import pytest
 import trio
 
-from barnacle_trio import ConfigurationError, Node, aio, local_epmd, open_client_node, open_node
+from barnacle_trio import (
+    ConfigurationError,
+    DiscoveryError,
+    Node,
+    aio,
+    local_epmd,
+    open_client_node,
+    open_node,
+)
 from barnacle_trio._client import quiet_start
 from barnacle_trio._strategy import SERVE_MODE, ServeMode
+from barnacle_trio.testing import ScriptedStrategy
 from tests.blocking.worker import COOKIE, double
 from tests.support.beam import unique
 
@@ -67,6 +76,24 @@ async def test_only_the_barnacle_of_the_client_is_unannounced_and_quiet():
         assert node.name.host == "10.1.2.3"
         assert await modes.receive() is ServeMode.QUERY
         assert (SERVE_MODE.get(), quiet_start._current.get()) == (ServeMode.CLUSTER, None)
+
+
+@pytest.mark.parametrize(
+    ("answer", "warning"),
+    [(DiscoveryError("forbidden"), "discovery failed"), (["w@a..b"], "cannot connect to w@a..b")],
+    ids=["discovery", "dial"],
+)
+async def test_held_warning_is_logged_when_the_block_ends(answer, warning, autojump_clock, caplog):
+    async with open_client_node(ScriptedStrategy(answer), cookie=COOKIE):
+        await trio.sleep(2)
+        assert warning not in caplog.text
+    assert caplog.text.count(warning) == 1
+
+
+async def test_warning_that_no_worker_resolves_is_not_held(autojump_clock, caplog):
+    async with open_client_node(ScriptedStrategy(["127.0.0.8"]), cookie=COOKIE):
+        await trio.sleep(2)
+        assert "not node names: 127.0.0.8" in caplog.text
 
 
 async def test_exception_from_the_block_is_not_wrapped():

@@ -140,6 +140,19 @@ def test_client_warns_after_connect_timeout(caplog):
         wait_until(lambda: any("discovery failed" in text for text in logged_warnings(caplog)))
 
 
+def test_client_warns_when_it_is_closed(caplog):
+    with blocking.Client(local_epmd(), cookie=COOKIE, connect_timeout=600) as client:
+
+        def has_failed():
+            with pytest.raises(blocking.ClusterUnreachable) as caught:
+                client.run(double.options(timeout=0.1), 1)
+            return "Start a worker" in str(caught.value)
+
+        wait_until(has_failed)
+        assert "discovery failed" not in caplog.text
+    assert "discovery failed" in caplog.text
+
+
 def test_connected_client_warns_of_a_missing_node(worker, caplog):
     missing = unique("missing")
     with blocking.Client(
