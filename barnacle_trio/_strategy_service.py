@@ -40,7 +40,7 @@ async def keep_serving(
     async def serve() -> None:
         has_started = trio.Event()
 
-        def started(_value: object = None) -> None:
+        def started(value: object = None) -> None:
             has_started.set()
             scope.deadline = math.inf
             if ready.is_set():

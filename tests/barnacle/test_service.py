@@ -51,6 +51,16 @@ async def test_first_round_waits_for_service(start_after, asked, autojump_clock)
     assert strategy.running == 0
 
 
+async def test_started_takes_its_value_by_keyword(autojump_clock, caplog):
+    class Served(ScriptedStrategy):
+        async def serve(self, local, *, changed, task_status):
+            task_status.started(value=None)
+            await trio.sleep_forever()
+
+    async with open_connected(A, strategy=Served([A])):
+        assert "crashed" not in caplog.text
+
+
 async def test_change_triggers_a_round(autojump_clock):
     strategy = ServiceStrategy([A])
     async with open_connected(A, strategy=strategy, poll_interval=60) as world:
