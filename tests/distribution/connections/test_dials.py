@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, Down, NodeOptions, PeerDown, PeerUnreachable, PeerUp, Pid, open_node
-from barnacle_trio._errors import CookieRejected
+from barnacle_trio._errors import CookieRejected, WrongNode
 from barnacle_trio._node.setup import run_node
 from barnacle_trio.distribution._connections.cookie import Cookies
 from barnacle_trio.distribution._connections.peers import Settings
@@ -19,6 +19,7 @@ from tests.support.beam import COOKIE, unique
 from tests.support.checkpoints import cancel_at_every_checkpoint
 from tests.support.cluster_lab import open_nodes
 from tests.support.memory_pairs import A, B, C
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.ports import free_port
 from tests.support.process import until
 
@@ -180,6 +181,25 @@ async def test_invalid_host_is_unreachable(host):
         async with node.open_mailbox() as box:
             ref = box.monitor(remote_pid)
             assert await box.receive() == Down(ref, remote_pid, Atom("noconnection"))
+
+
+@needs_loopback_addresses
+async def test_new_name_on_fixed_port_is_not_a_name_conflict():
+    open_pod = partial(open_node, cookie=COOKIE, epmd=FixedPort(free_port()))
+    async with open_pod("a@127.0.0.1") as node:
+        async with open_pod("old@127.0.0.2") as old:
+            await node.connect(old.name)
+            await old.nodes.wait_value(bool)
+            for connection in list(old._runtime.peers):
+                connection.close("lost")
+            await node.nodes.wait_value(frozenset())
+
+        async with open_pod("new@127.0.0.2") as new:
+            await node.connect(new.name)
+            for _ in range(3):
+                with pytest.raises(WrongNode, match=f"{new.name} answered"):
+                    await node.connect(old.name)
+            assert node.nodes.value == {new.name}
 
 
 @pytest.mark.parametrize(
