@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 import trio
 
-from barnacle_trio import FixedPort, open_node
+from barnacle_trio import FixedPort, NodeName, NodeOptions, PeerUnreachable, open_node
 from barnacle_trio._util.accepting import AcceptErrorLog, close_listener, serve_listener
 from barnacle_trio._util.sockets import listen
 from barnacle_trio.distribution._connections import tcp as tcp_module
@@ -43,6 +43,7 @@ class FakeHosts:
     """Fakes TCP connection attempts. An address never answers unless it is in ``answers``."""
 
     def __init__(self):
+        self.port = PORT
         self.attempts = []
         self.streams = []
         self.returned = []
@@ -51,7 +52,7 @@ class FakeHosts:
         self.peak = 0
 
     async def open_stream(self, address, port):
-        assert port == PORT
+        assert port == self.port
         self.attempts.append((address, trio.current_time()))
         answers = self.answers.get(address, [])
         # The last answer is repeated for all further attempts.
@@ -315,6 +316,23 @@ async def test_loopback_listen_warning(host, warns, caplog):
     async with open_node(f"py@{host}", cookie=COOKIE, listen=listen, epmd=port):
         pass
     assert ("other machines cannot connect" in caplog.text) is warns
+
+
+@pytest.mark.parametrize(
+    ("listens", "peer_host", "warnings"),
+    [(True, LIVE_ADDRESS, 1), (True, "127.0.0.2", 0), (False, LIVE_ADDRESS, 0)],
+)
+async def test_loopback_name_warns_if_a_fake_host_refuses(
+    listens, peer_host, warnings, hosts, caplog
+):
+    hosts.answers[peer_host] = [refuse]
+    options = NodeOptions(name=NodeName("app@127.0.0.1"), listens=listens)
+    hosts.port = free_port()
+    async with open_node(options, cookie=COOKIE, epmd=FixedPort(hosts.port)) as node:
+        for _ in range(2):
+            with pytest.raises(PeerUnreachable, match="refused"):
+                await node.connect(f"app@{peer_host}")
+    assert caplog.text.count("BARNACLE_NAME=app@ADDRESS") == warnings
 
 
 @pytest.mark.needs_hosts
