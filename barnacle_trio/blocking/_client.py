@@ -31,7 +31,7 @@ from ._session import Session, open_session
 from ._stream import open_stream
 
 if TYPE_CHECKING:
-    from barnacle_trio import Atom, Job, TlsOptions
+    from barnacle_trio import Atom, Job, Node, TlsOptions
     from barnacle_trio.epmd import PortMapper
 
 P = ParamSpec("P")
@@ -240,6 +240,19 @@ class Client:
 
     def _loop(self) -> Loop:
         return self._loops.get()
+
+    # `barnacle_trio.metrics` uses the next two methods; see its `NodeOwner`.
+
+    def _running_node(self) -> Node | None:
+        session = self._loops.session()
+        return None if session is None else session.node
+
+    def _call_with_node(self, function: Callable[[Node], None]) -> None:
+        async def call(session: Session) -> None:
+            await trio.lowlevel.checkpoint()
+            function(session.node)
+
+        run_blocking(self._loop(), call)
 
     def _run_with_timeout(
         self,

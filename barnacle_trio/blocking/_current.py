@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from barnacle_trio._node.node import runtime_of
+from barnacle_trio._node.node import Node, runtime_of
 from barnacle_trio._node.serving_node import ServingNode, require_serving_node, serving_node
 from barnacle_trio._remote.call import Call
 from barnacle_trio._remote.caller import Caller
@@ -79,6 +79,10 @@ class _NodeClient(Client):
 
     def __repr__(self) -> str:
         return f"<Client of {self._serving.node.name}>"
+
+    def _running_node(self) -> Node:
+        node: Node = self._serving.node
+        return node
 
     def _loop(self) -> _NodeLoop:
         # A thread that the function has started acts for the call that asked for this client.

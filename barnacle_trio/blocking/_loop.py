@@ -273,6 +273,11 @@ class LoopPerProcess:
             loop.stop()
         return loop
 
+    def session(self) -> Session | None:
+        """Return the session of this process's loop if it is running, without starting it."""
+        loop = self._loops.get(os.getpid())
+        return None if loop is None else loop.session
+
     def stop(self) -> None:
         """Refuse further use, and ask the loop to end. This does not block."""
         self.is_closed = True

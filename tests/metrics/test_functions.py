@@ -1,5 +1,6 @@
 """The metrics of remote functions."""
 
+import threading
 from contextlib import suppress
 
 import pytest
@@ -8,7 +9,16 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from prometheus_client import CollectorRegistry, generate_latest
 
-from barnacle_trio import Overloaded, ProcessDown, RemoteError, metrics, remote
+from barnacle_trio import (
+    Overloaded,
+    ProcessDown,
+    RemoteError,
+    blocking,
+    epmd,
+    metrics,
+    remote,
+    testing,
+)
 from tests.metrics.test_metrics import metric_value, parse_series
 from tests.remote.shop import ONE, open_cluster, read
 
@@ -134,3 +144,44 @@ async def test_exporters_agree_on_histograms(autojump_clock):
         assert [bound for bound, count in buckets if count] == [0.25, 2.5]
         assert points["barnacle.function.wait_time"].count == 2
     provider.shutdown()
+
+
+def test_blocking_client_has_metrics_in_every_exporter():
+    reader = InMemoryMetricReader()
+    provider = MeterProvider([reader], shutdown_on_exit=False)
+    registry = CollectorRegistry(auto_describe=True)
+    with testing.open_client(embed) as client:
+        with pytest.raises(TimeoutError):
+            client.run(embed.options(timeout=0.05), 99)
+        metrics.observe(client, provider.get_meter("test"))
+        registry.register(metrics.PrometheusCollector(client))
+
+        assert by_label(client, "calls_total", "outcome") == {"timeout": 1}
+        labels = {"function": "embed", "outcome": "timeout"}
+        assert registry.get_sample_value("barnacle_function_calls_total", labels) == 1
+
+        [scope] = reader.get_metrics_data().resource_metrics[0].scope_metrics
+        [calls] = (metric for metric in scope.metrics if metric.name == "barnacle.function.calls")
+        assert [point.attributes for point in calls.data.data_points if point.value] == [labels]
+
+    assert metrics.prometheus_text(client) == ""
+    provider.shutdown()
+
+
+def test_collector_does_not_start_blocking_client():
+    threads = set(threading.enumerate())
+    with blocking.Client(epmd([]), cookie="my_cookie") as client:
+        CollectorRegistry(auto_describe=True).register(metrics.PrometheusCollector(client))
+        assert metrics.read_metrics(client) == ()
+        assert set(threading.enumerate()) <= threads
+
+
+def test_current_client_has_metrics_of_its_node():
+    @remote
+    def export() -> str:
+        return metrics.prometheus_text(blocking.current_client())
+
+    with testing.open_client(export) as client:
+        while not (text := client.run(export)):  # The first read can time out on a busy machine.
+            pass
+    assert 'barnacle_function_slots{function="export"} 1' in text
