@@ -2,5 +2,6 @@
 
 Each node counts its own calls (`counters.py`), and describes them in a report (`report.py`). The
 node that is asked for the table collects the reports of its peers (`_node/function_survey.py`) and
-merges them (`merge.py`). `render.py` prepares the table for the terminal and the live page.
+merges them (`merge.py`), with the problems that `outages.py` finds. `render.py` prepares the table
+for the terminal and the live page.
 """

@@ -9,15 +9,12 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
+from .outages import failure_share, failure_streak, stall, total_outage
 from .report import MAX_FUNCTIONS, Activity, Declared, Queue, Report
 
 SCHEMA_VERSION = 1
 # A queue is a problem once a call has waited in it for longer than this many seconds.
 MAX_HEALTHY_WAIT = 3.0
-# A worker is a problem if more than this share of its calls fail, while others are healthy.
-FAILING_SHARE = 0.5
-HEALTHY_SHARE = 0.1
-MIN_COMPARED_CALLS = 10  # With fewer on either side, the difference could be chance.
 MAX_LISTED_NODES = 20
 MAX_LISTED_SIGNATURES = 3
 
@@ -99,6 +96,7 @@ def _row(name: str, function: _Function, draining: set[str]) -> dict[str, Any]:
     queues = function.queues.values()
     run_times = [bucket for row in activity for bucket in row.run_times]
     signatures = _signatures(function)
+    abandoned = _count_abandoned(queues)
 
     row: dict[str, Any] = {
         "name": name,
@@ -113,18 +111,21 @@ def _row(name: str, function: _Function, draining: set[str]) -> dict[str, Any]:
         "median_s": percentile(run_times, 50),
         "p95_s": percentile(run_times, 95),
         "errors": sum(row.errors for row in activity),
-        "given_up": sum(row.cancelled for row in activity) + _count_abandoned(queues),
+        "given_up": sum(row.cancelled for row in activity) + abandoned,
         "stuck_calls": sum(row.stuck_calls for row in activity),
     }
     if function.workers and not function.declarations:  # Unknown is not the same as zero.
         row |= dict.fromkeys(("slots", "used_slots", "calls_per_s", "errors", "stuck_calls"))
 
     logged = _logged_problems(function.activity)
+    outage = total_outage(row, function.activity, abandoned)
+    advice = stall(row, function.activity) or "add workers, or raise max_concurrent"
     problems = {
         **logged,
-        "queue": _queue_problem(row, is_explained=bool(logged)),
+        "queue": _queue_problem(row, None if logged or outage else advice),
         "stuck": _stuck_problem(function.activity),
-        "errors": _errors_problem(function.activity),
+        "errors": failure_share(function.activity) or failure_streak(function.activity),
+        **outage,
         "signatures": _signature_problem(signatures),
     }
     row["problems"] = [{"kind": kind, "text": text} for kind, text in problems.items() if text]
@@ -171,7 +172,7 @@ def _logged_problems(activity: Mapping[str, Activity]) -> dict[str, str]:
     }
 
 
-def _queue_problem(row: Mapping[str, Any], *, is_explained: bool) -> str | None:
+def _queue_problem(row: Mapping[str, Any], advice: str | None) -> str | None:
     if row["longest_wait_s"] <= MAX_HEALTHY_WAIT:
         return None
 
@@ -179,7 +180,7 @@ def _queue_problem(row: Mapping[str, Any], *, is_explained: bool) -> str | None:
     text = f"{calls} waiting, for up to {format_duration(row['longest_wait_s'])}"
     if not row["workers"]:
         return f"{text}, and no node serves it"
-    return text if is_explained else f"{text}: add workers, or raise max_concurrent"
+    return f"{text}: {advice}" if advice else text
 
 
 def _stuck_problem(activity: Mapping[str, Activity]) -> str | None:
@@ -192,23 +193,6 @@ def _stuck_problem(activity: Mapping[str, Activity]) -> str | None:
     location = f", in {oldest.stuck_location}" if oldest.stuck_location else ""
     others = f"; {count} calls are stuck" if count > 1 else ""
     return f"{text} cancelled{location}{others}"
-
-
-def _errors_problem(activity: Mapping[str, Activity]) -> str | None:
-    """Name a worker on which most calls fail. If they fail quickly, it gets more than its share."""
-    runs = {node: sum(count for _mean, count in row.run_times) for node, row in activity.items()}
-    errors = {node: row.errors for node, row in activity.items()}
-    failing = [n for n in runs if errors[n] > FAILING_SHARE * runs[n]]
-    healthy = [n for n in runs if errors[n] < HEALTHY_SHARE * runs[n]]
-    if min(sum(errors[n] for n in failing), sum(runs[n] for n in healthy)) < MIN_COMPARED_CALLS:
-        return None
-
-    node = max(failing, key=errors.__getitem__)
-    others = f"; most calls fail on {len(failing)} workers" if failing[1:] else ""
-    return (
-        f"{errors[node]} of {runs[node]} calls on {node} have failed in the last minute, while "
-        f"other workers succeed: see its log{others}"
-    )
 
 
 def _signature_problem(signatures: Sequence[tuple[str, list[str]]]) -> str | None:

@@ -23,7 +23,8 @@ _HEADLINES = {
     "batch": "calls of {} time out during their batch",
     "queue": "calls of {} are waiting too long",
     "stuck": "cancelled calls of {} are stuck",
-    "errors": "calls of {} fail on some workers",
+    "errors": "calls of {} are failing",
+    "timeouts": "calls of {} are timing out",
     "signatures": "the signatures of {} differ between workers",
 }
 _NODE_NOTES = {
@@ -120,9 +121,15 @@ def add_to_snapshot(snapshot: dict[str, Any], table: dict[str, Any]) -> dict[str
         }
         for row in functions
     ]
+    headline = snapshot["headline"]
+    # Clients are not peers, so a worker is alone even while it serves them.
+    if headline["level"] == "alone":
+        workers = {name for row in rows for name in row["workers"]}
+        if workers == {snapshot["node"]["name"]}:
+            headline = {**headline, "text": "This worker is serving, and sees no other workers"}
     return {
         **snapshot,
-        "headline": _extend_headline(snapshot["headline"], functions),
+        "headline": _extend_headline(headline, functions),
         "functions": {"rows": rows, "notes": list(_notes(table))},
     }
 

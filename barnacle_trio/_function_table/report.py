@@ -14,6 +14,10 @@ MAX_FUNCTIONS = 2000  # In a report, and in the table.
 MAX_TEXT_CHARS = 500
 MAX_PROBLEMS = 10  # Of one function on one node.
 MAX_NUMBER = 10**15
+# A worker counts as failing after this many errors in a row, if another one has had a success in
+# this many seconds. So an idle worker is reported for that long.
+FAILING_STREAK = 5
+SUCCESS_LIFETIME = 3600.0
 
 _DIGEST = re.compile("[0-9a-f]{16}")
 
@@ -30,6 +34,9 @@ class Activity(NamedTuple):
     """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call.
 
     ``problems`` has the kind and the description of each problem that the worker has logged.
+    ``timeouts`` counts the ``cancelled`` calls that had reached their deadline. ``stall_seconds``
+    is the time for which calls have run without any ending, and ``stall_location`` the line of the
+    oldest. Nodes before 1.0 omit the fields after ``problems``.
     """
 
     name: str
@@ -42,6 +49,22 @@ class Activity(NamedTuple):
     stuck_seconds: float = 0.0
     stuck_location: str = ""
     problems: Sequence[tuple[str, str]] = ()
+    consecutive_errors: int = 0
+    seconds_since_success: float | None = None
+    timeouts: int = 0
+    timeout_location: str = ""
+    stall_seconds: float = 0.0
+    stall_location: str = ""
+
+    @property
+    def runs(self) -> int:
+        return sum(count for _mean, count in self.run_times)
+
+    def has_succeeded(self, seconds: float) -> bool:
+        """Return whether a call has succeeded in the last ``seconds``, at least a minute."""
+        if self.seconds_since_success is None:
+            return self.runs > self.errors
+        return self.seconds_since_success <= seconds
 
 
 class Queue(NamedTuple):
@@ -86,7 +109,7 @@ class Report(NamedTuple):
         return cls(
             sha256(json.dumps(kept).encode()).hexdigest()[:16],
             kept,
-            sorted(activity, key=lambda row: (-row.stuck_calls, -row.used_slots, -row.rate)),
+            sorted(activity, key=_importance, reverse=True),
             sorted(queues, key=lambda row: -row.waited),
             left_out=len(declared) - len(kept),
         )
@@ -98,6 +121,10 @@ class Report(NamedTuple):
             queues=self.queues[:max_rows],
             is_complete=self.is_complete and max(len(self.activity), len(self.queues)) <= max_rows,
         )
+
+
+def _importance(row: Activity) -> tuple[float, ...]:
+    return row.stuck_calls, row.consecutive_errors >= FAILING_STREAK, row.used_slots, row.rate
 
 
 def encode_report(report: Report, *, with_declared: bool) -> bytes:
@@ -131,7 +158,8 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             declared = [Declared(*row) for row in rows]
 
         columns = (_text, _count, _number, _run_times, _count, _count, _count, _number, _text)
-        rows = _rows(fields["activity"], max_rows, *columns, _problems)
+        health_columns = (_count, _optional_number, _count, _text, _number, _text)
+        rows = _rows(fields["activity"], max_rows, *columns, _problems, *health_columns)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]
@@ -173,6 +201,10 @@ def _number(value: Any) -> float:
     if not 0 <= value <= MAX_NUMBER:
         raise ValueError(f"expected a number from 0 to {MAX_NUMBER}")
     return float(value)
+
+
+def _optional_number(value: Any) -> float | None:
+    return None if value is None else _number(value)
 
 
 def _count(value: Any) -> int:

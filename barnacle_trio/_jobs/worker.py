@@ -62,8 +62,8 @@ class WorkerObserver(Protocol):
     def worker_started(self, worker: JobWorker) -> None:
         """Called when the worker starts, and with the new instance after each restart."""
 
-    def job_cancelled(self) -> None:
-        """Count a job that was cancelled after it had arrived at this worker."""
+    def job_cancelled(self, *, is_timeout: bool) -> None:
+        """Count a job that was cancelled here. It is a timeout if its deadline has passed."""
 
     def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         """Count a job that has run."""
@@ -363,12 +363,13 @@ class JobWorker:
             self._turns[request.turn].cancel(request)
 
     def _record_cancellation(self, request: JobRequest) -> None:
+        now = trio.current_time()
+        is_timeout = request.deadline is not None and request.deadline <= now
         if self._options.observer is not None:
-            self._options.observer.job_cancelled()
+            self._options.observer.job_cancelled(is_timeout=is_timeout)
 
         # Without a stated deadline, any cancellation may be a timeout.
-        now = trio.current_time()
-        if request.turn in self._turns and (request.deadline is None or request.deadline <= now):
+        if request.turn in self._turns and (is_timeout or request.deadline is None):
             self._scheduler.record_timeout(now)
 
     def _state(self) -> dict[Atom, int]:

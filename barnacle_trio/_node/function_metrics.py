@@ -26,6 +26,7 @@ def function_metrics(statistics: FunctionStatistics) -> Iterator[Metric]:
     served = [declared.name for declared in report.declared]
     used_slots = {row.name: row.used_slots for row in report.activity}
     stuck_calls = {row.name: row.stuck_calls for row in report.activity}
+    streaks = {row.name: row.consecutive_errors for row in report.activity}
 
     waiting: defaultdict[str, int] = defaultdict(int, dict.fromkeys(served, 0))
     longest_wait: defaultdict[str, float] = defaultdict(float, dict.fromkeys(served, 0.0))
@@ -48,6 +49,10 @@ def function_metrics(statistics: FunctionStatistics) -> Iterator[Metric]:
     text = "Calls that still run 10 seconds after their cancellation."
     samples = [_sample(name, stuck_calls.get(name, 0)) for name in served]
     yield _metric("gauge", "stuck_calls", "{call}", text, samples)
+
+    text = "Calls that have failed on this node since the last success."
+    samples = [_sample(name, streaks.get(name, 0)) for name in served]
+    yield _metric("gauge", "consecutive_errors", "{call}", text, samples)
 
     samples = [
         _sample(name, count, result=result)

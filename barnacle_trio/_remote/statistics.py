@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError, printable
-from barnacle_trio._execution.running import RunningCall
+from barnacle_trio._execution.running import RunningCall, RunningCalls
 from barnacle_trio._function_table.counters import (
     STEP_SECONDS,
     WINDOW_SECONDS,
@@ -23,7 +23,16 @@ from barnacle_trio._function_table.counters import (
     RecentCount,
     RunResult,
 )
-from barnacle_trio._function_table.report import MAX_TEXT_CHARS, Activity, Declared, Queue, Report
+from barnacle_trio._function_table.outages import MIN_STALL_SECONDS
+from barnacle_trio._function_table.report import (
+    MAX_NUMBER,
+    MAX_TEXT_CHARS,
+    SUCCESS_LIFETIME,
+    Activity,
+    Declared,
+    Queue,
+    Report,
+)
 from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
 from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
 from barnacle_trio._jobs.protocol import BacklogReport
@@ -62,7 +71,13 @@ class FunctionStatistics:
         name = definition.name
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
         declared = Declared(name, signature, slots)
-        self.served[name] = ServedFunction(declared, batch, self.counters[name])
+        self.served[name] = ServedFunction(
+            declared,
+            batch,
+            self.counters[name],
+            self._host.executors.running,
+            is_stream=definition.signature.is_stream,
+        )
         try:
             yield self.served[name]
         finally:
@@ -88,21 +103,21 @@ class FunctionStatistics:
     def report(self) -> Report:
         """Return the functions that this node serves, their recent activity, and waiting calls.
 
-        Idle functions are listed, but have no entries for activity or queues.
+        Functions that have long been idle are listed, but have no entries for activity or queues.
         """
         now = trio.current_time()
-        stuck_calls = defaultdict(list)
+        calls = defaultdict(list)
         for call in self._host.executors.running:
-            if call.is_stuck:
-                stuck_calls[call.name].append(call)
+            calls[call.name].append(call)
 
         activity = []
         queues = list(self._own_queues(now))
         for served in self.served.values():
             if served.worker is None:
                 continue
-            row = served.activity(served.worker, stuck_calls[served.worker.name], now)
-            if row.used_slots or row.run_times or row.cancelled or row.stuck_calls:
+            row = served.activity(served.worker, calls[served.worker.name], now)
+            is_active = row.used_slots or row.run_times or row.cancelled or row.stuck_calls
+            if is_active or row.consecutive_errors or row.has_succeeded(SUCCESS_LIFETIME):
                 activity.append(row)
             queues += (queue for queue in served.queues(now) if queue.node != self._host.name)
             queues += self._beam_queues(row.name, served.worker, now)
@@ -162,25 +177,64 @@ class _CallerBacklog:
 class ServedFunction:
     """Collects the statistics of one served function, as the `WorkerObserver` of its worker."""
 
-    def __init__(self, declared: Declared, batch: int, counters: FunctionCounters) -> None:
+    def __init__(
+        self,
+        declared: Declared,
+        batch: int,
+        counters: FunctionCounters,
+        running: RunningCalls,
+        *,
+        is_stream: bool,
+    ) -> None:
         self.declared = declared
         self.worker: JobWorker | None = None
         self._batch = batch
         self._next_batch_check = -math.inf
         self._counters = counters
+        self._running = running
+        self._is_stream = is_stream
         self._cancelled = RecentCount()
+        self._timeouts = RecentCount()
+        self._timeout_location = ""
+        self._next_location_check = -math.inf
+        self._consecutive_errors = 0
+        self._succeeded_at = -math.inf
+        self._ended_at = -math.inf
         # These outlive their sessions, because a caller that gives up often exits.
         self._backlogs: OrderedDict[Pid, _CallerBacklog] = OrderedDict()
 
     def worker_started(self, worker: JobWorker) -> None:
         self.worker = worker
 
-    def job_cancelled(self) -> None:
-        self._cancelled.add(trio.current_time(), 1)
+    def job_cancelled(self, *, is_timeout: bool) -> None:
+        now = trio.current_time()
+        self._cancelled.add(now, 1)
+        if is_timeout:
+            self._record_timeout(now)
+        elif self._is_stream:  # Some streams only ever end because their readers leave.
+            self._record_success(now)
+
+    def _record_timeout(self, now: float) -> None:
+        self._timeouts.add(now, 1)
+        # The call will be gone when the table is made. Stacks are costly, so this takes samples.
+        if now >= self._next_location_check and self.worker is not None:
+            self._next_location_check = now + STEP_SECONDS
+            oldest = next((call for call in self._running if call.name == self.worker.name), None)
+            self._timeout_location = (oldest and oldest.location()) or self._timeout_location
+
+    def _record_success(self, now: float) -> None:
+        self._succeeded_at = now
+        self._consecutive_errors = 0
 
     def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         result: RunResult = "cancelled" if is_cancelled else "ok" if is_ok else "error"
         self._counters.record_run(now, now - started_at, result)
+        self._ended_at = now
+        if result == "ok":
+            self._record_success(now)
+        elif result == "error":
+            self._consecutive_errors += 1
+
         if is_cancelled and now >= self._next_batch_check:
             problem = self._batch_problem(now)
             self._next_batch_check = now + (WINDOW_SECONDS if problem else STEP_SECONDS)
@@ -218,7 +272,8 @@ class ServedFunction:
         ):
             self._backlogs.popitem(last=False)
 
-    def activity(self, worker: JobWorker, stuck_calls: list[RunningCall], now: float) -> Activity:
+    def activity(self, worker: JobWorker, calls: list[RunningCall], now: float) -> Activity:
+        """Describe the function's load. ``calls`` are its running calls, the oldest first."""
         runs = self._counters.recent_runs(now)
         problems = {"deadlock": worker.deadlock, "batch": self._batch_problem(now)}
         activity = Activity(
@@ -229,7 +284,18 @@ class ServedFunction:
             errors=runs.results["error"],
             cancelled=self._cancelled.recent(now),
             problems=[(kind, text) for kind, text in problems.items() if text],
+            consecutive_errors=self._consecutive_errors,
+            seconds_since_success=min(now - self._succeeded_at, MAX_NUMBER),
+            timeouts=self._timeouts.recent(now),
         )
+        if activity.timeouts:
+            activity = activity._replace(timeout_location=self._timeout_location)
+        if calls:
+            seconds = now - max(calls[0].started_at, self._ended_at)
+            location = calls[0].location() if seconds > MIN_STALL_SECONDS else None
+            activity = activity._replace(stall_seconds=seconds, stall_location=location or "")
+
+        stuck_calls = [call for call in calls if call.is_stuck]
         if not stuck_calls:
             return activity
 

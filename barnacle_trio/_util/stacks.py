@@ -13,6 +13,8 @@ from typing import Any
 MAX_FRAMES = 30
 # Frames from these packages are never blamed.
 FRAMEWORK_PACKAGES = {"trio", "outcome", "asyncio", "barnacle_trio"}
+# Nor are those in which a call waits for its worker process.
+_MACHINERY = {*FRAMEWORK_PACKAGES, "contextlib", "trio_parallel"}
 
 # The attributes with the frame of an awaitable, and with the awaitable for which it waits.
 _FRAME_ATTRIBUTES = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yieldfrom"}
@@ -45,7 +47,7 @@ def user_stack(frames: Iterable[FrameType]) -> StackSummary:
     for frame in frames:
         package = package_of(frame)
         is_inside_library = is_inside_library or package == "barnacle_trio"
-        if is_inside_library and package not in FRAMEWORK_PACKAGES:
+        if is_inside_library and package not in _MACHINERY:
             called.append((frame, frame.f_lineno))
     return StackSummary.extract(iter(called), limit=MAX_FRAMES, lookup_lines=False)
 

@@ -18,8 +18,8 @@ FUNCTIONS_HELP = """SLOTS are those in use and those available. MEDIAN and P95 a
 cover the last minute, as do ERRORS and GAVE UP (calls that timed out or were cancelled).
 
 A function is marked with ! if a call has waited over 3 s, a call still runs 10 s after its
-cancellation, calls seem deadlocked, most calls time out during their batch, most calls fail on some
-of its workers only, or its workers have differing signatures.
+cancellation, calls seem deadlocked, most calls time out during their batch, calls keep failing on
+one of its workers, all calls fail or time out, or its workers have differing signatures.
 
 Exit codes: 0 nothing is marked, 1 no node responded, 3 a function is marked."""
 

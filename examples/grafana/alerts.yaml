@@ -70,7 +70,7 @@ groups:
           description: "Check its workers. If the function was removed, this alert ends after an hour."
 
       - alert: BarnacleCallsWaiting
-        # Workers report the first condition for callers that have no metrics, such as blocking clients.
+        # Workers report the first condition for callers that have no metrics, such as scripts.
         expr: >-
           max by (job, function) (barnacle_function_longest_wait_seconds) > 3
           or histogram_quantile(0.95,
@@ -80,7 +80,7 @@ groups:
           severity: warning
         annotations:
           summary: "Calls of {{ $labels.function }} wait {{ $value | humanizeDuration }} for a slot"
-          description: "Add workers, or raise max_concurrent. Run: barnacle functions"
+          description: "Its calls hang, or it needs more workers or slots. To see which, run: barnacle functions"
 
       - alert: BarnacleCallsFailing
         expr: >-
@@ -95,6 +95,20 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} fail"
           description: "See the logs of its workers, and run: barnacle functions"
 
+      - alert: BarnacleWorkerFailing
+        # Callers avoid such a worker, so it has too few errors for a rate. The second condition
+        # requires another worker that succeeds.
+        expr: >-
+          barnacle_function_consecutive_errors >= 5
+          and on (job, function) (increase(barnacle_function_runs_total{result="ok"}[1h]) > 0
+          unless on (job, instance, function) barnacle_function_consecutive_errors >= 5)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last {{ $value }} calls of {{ $labels.function }} on {{ $labels.instance }} have failed"
+          description: "See the log of this worker, and run: barnacle functions"
+
       - alert: BarnacleCallsCancelled
         # A worker sees a timeout as a cancellation. A stream that its reader leaves counts too, so
         # exclude streams that never end, with {function!="NAME"}.
@@ -106,7 +120,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} are cancelled while they run"
-          description: "The function is probably slower than the timeout of its callers. Run: barnacle functions"
+          description: "The function hangs, or is slower than the timeout of its callers. To see where, run: barnacle functions"
 
       - alert: BarnacleCallStuck
         expr: barnacle_function_stuck_calls > 0

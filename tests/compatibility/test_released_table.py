@@ -1,10 +1,11 @@
-"""The table of functions includes workers of a release that reports nothing."""
+"""The table of functions includes workers of releases that report less, or nothing."""
 
 import json
 
+import pytest
 import trio
 
-from barnacle_trio import open_node, remote
+from barnacle_trio import RemoteError, open_node, remote
 from tests.compatibility.releases import MARKS
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import output
@@ -53,4 +54,29 @@ async def test_released_worker_is_listed_without_numbers(run_version):
             rows = [(row["name"], row["workers"], row["slots"]) for row in table["functions"]]
             assert rows == [("embed", [new.name, old], 1), ("tokens", [old], None)], arguments
             assert table["unreported"] == [old]
+        nursery.cancel_scope.cancel()
+
+
+FAILING_WORKER = WORKER.replace("-> int: ...", "-> int: raise OSError")
+
+
+async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(run_version):
+    def broken(text):
+        raise OSError
+
+    old = unique("old")
+    async with (
+        run_version("c9582fbc", FAILING_WORKER, old, COOKIE) as program,
+        open_node(unique("new"), cookie=COOKIE) as new,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(new.serve, embed.implement(broken))
+        await program.line("ready")
+        for worker in [old, new.name] * 5:
+            with pytest.raises(RemoteError):
+                await new.run(embed.options(node=worker), "")
+
+        assert "! embed: 10 calls have failed" in await output("functions", new.name, code=3)
+        table = json.loads(await output("functions", "--json", old))
+        assert (table["functions"][0]["errors"], table["unreported"]) == (10, [])
         nursery.cancel_scope.cancel()

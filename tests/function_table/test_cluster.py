@@ -230,8 +230,10 @@ async def test_worker_is_named_if_calls_fail_only_there(autojump_clock, is_input
         found = problems(await row_of(caller))
         nursery.cancel_scope.cancel()
 
-    assert list(found) == ([] if is_input_bad else ["errors"])
-    assert is_input_bad or found["errors"].startswith(f"12 of 12 calls on {CALLER} have failed")
+    assert list(found) == ["errors"]
+    assert found["errors"].startswith(
+        "22 calls have failed" if is_input_bad else f"12 of 12 calls on {CALLER} have failed"
+    )
 
 
 async def test_free_slots_of_draining_worker_are_not_counted(autojump_clock):

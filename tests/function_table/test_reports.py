@@ -42,6 +42,8 @@ def test_report_survives_encoding():
         {"activity": [BUSY._replace(run_times=[(1, 1)] * 100)]},
         {"activity": [BUSY._replace(problems=[("batch", 1)])]},
         {"activity": [BUSY._replace(problems=[("batch", "")] * 100)]},
+        {"activity": [BUSY._replace(seconds_since_success="never")]},
+        {"activity": [BUSY._replace(stall_location=None)]},
         {"left_out": -1},
         {"queues": [QUEUE] * 11},
         {"queues": [QUEUE._replace(length=-1)]},
@@ -60,6 +62,11 @@ def test_shortened_report_keeps_problems():
     report = Report.create([], [BUSY, stuck], [QUEUE._replace(waited=1), QUEUE]).shortened(1)
     assert (report.activity, report.queues, report.is_complete) == ([stuck], [QUEUE], False)
     assert "too low" in render_table(merge({"a@h": report}, {}))[-1]
+
+
+def test_shortened_report_keeps_failing_function_without_recent_calls():
+    failing = Activity("failing", 0, 0, [], 0, 0, consecutive_errors=5)
+    assert Report.create([], [BUSY, failing], []).shortened(1).activity == [failing]
 
 
 def test_report_and_table_of_older_release_are_read():
@@ -147,3 +154,14 @@ def test_headline_reports_problems(level, text, new_level, start):
         f"{start} of embed are waiting too long; cancelled calls of embed are stuck; "
         "the signatures of embed differ between workers"
     )
+
+
+@pytest.mark.parametrize(
+    ("workers", "text"),
+    [(["a@h"], "This worker is serving, and sees no other workers"), ([], "No other nodes")],
+)
+def test_headline_of_node_without_peers(workers, text):
+    headline = {"level": "alone", "text": "No other nodes", "findings": []}
+    table = merge(dict.fromkeys(workers, Report.create([EMBED], [], [])), {})
+    snapshot = add_to_snapshot({"headline": headline, "node": {"name": "a@h"}}, table)
+    assert snapshot["headline"] == {**headline, "text": text}

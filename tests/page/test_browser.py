@@ -140,6 +140,21 @@ def test_functions_and_their_problems(cluster):
     assert errors == []
 
 
+def test_worker_without_peers_and_its_outage(cluster):
+    page = cluster.open(SHOP, barnacle_options={"serves": ["embed"]})
+    expect(page.locator("#headline")).to_have_text(
+        "This worker is serving, and sees no other workers"
+    )
+    expect(page.locator("#functions h2")).to_contain_text("on this node and its peers")
+    expect(page.locator("#findings")).to_contain_text("Clients are not listed here")
+
+    cluster.run(CART, calls=[("embed", "text", 0.1)])
+    expect(page.locator("#headline")).to_have_text("Calls of embed are timing out")
+    expect(page.locator("#findings")).to_contain_text("page_lab.py")
+    expect(page.locator("#function-rows .mark")).to_have_text("timeouts")
+    expect(page.locator("#function-rows td.bad")).to_have_attribute("data-title", "Gave up")
+
+
 def test_lost_node_shows_in_timeline(cluster):
     page = cluster.open(SHOP, CART, MAIL)
     cluster.run(CART)

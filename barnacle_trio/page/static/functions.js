@@ -7,10 +7,12 @@ const MIN_ROWS_FOR_FILTER = 10;
 
 const COLUMNS = ["Workers", "Slots in use", "Waiting", "Calls/s", "Median", "95th pct.", "Errors", "Gave up"];
 // The column that shows each kind of problem.
-const PROBLEM_COLUMNS = {deadlock: "Slots in use", batch: "Gave up", queue: "Waiting", stuck: "Slots in use", errors: "Errors"};
+const PROBLEM_COLUMNS = {
+  deadlock: "Slots in use", batch: "Gave up", queue: "Waiting", stuck: "Slots in use", errors: "Errors", timeouts: "Gave up",
+};
 const PROBLEM_LABELS = {
-  deadlock: "deadlock", batch: "slow batches", queue: "long wait", stuck: "stuck call", errors: "failing worker",
-  signatures: "signatures differ",
+  deadlock: "deadlock", batch: "slow batches", queue: "long wait", stuck: "stuck call", errors: "failing calls",
+  timeouts: "timeouts", signatures: "signatures differ",
 };
 
 $("function-columns").append(...COLUMNS.map((title) => html("th", "num", title)));

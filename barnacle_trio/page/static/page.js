@@ -131,6 +131,12 @@ function noPeersItem(name) {
     content.append(`${discovery.strategy} ${result}. `);
   }
 
+  if (snapshot.functions?.rows.some(({workers}) => workers.includes(name))) {
+    content.append("Clients are not listed here. For the table of all workers, run ", html("code", "", "barnacle functions"));
+    content.append(" with the strategy of the callers.");
+    return html("li", "", icon("left"), content);
+  }
+
   content.append("A second node with the same cookie will appear here automatically");
   const isSafeInShell = /^[\w.@:-]+$/.test(name);
   if (isSafeInShell) {
