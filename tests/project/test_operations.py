@@ -102,6 +102,28 @@ async def test_commands_of_the_systemd_units_come_back(shop, port):
             assert (worker.name, (await worker.end()).code) == ("shop1@127.0.0.1", 0)
 
 
+async def test_systemd_unit_has_started_when_worker_serves_and_fails_when_it_exits(shop):
+    script = shlex.split(re.search("ExecStartPost=(.*)", texts("ini")[0])[1])[-1]
+    script = script.replace("/srv/shop/.venv/bin/barnacle", shlex.join(command()))
+    script = script.removesuffix("; sleep 5")
+    env = environ(BARNACLE_NAME=unique("shop"), PYTHONPATH=str(ROOT))
+
+    async def start_post(worker):
+        variables = {**env, "MAINPID": str(worker.process.pid)}
+        options = {"capture_stdout": True, "capture_stderr": True, "check": False}
+        with trio.fail_after(60):
+            return (
+                await trio.run_process(["sh", "-c", script], env=variables, **options)
+            ).returncode
+
+    (shop / "slow.py").write_text(f"import time\ntime.sleep(2){SHOP}")
+    async with running("serve", "slow", env=env, cwd=shop) as worker:
+        assert await start_post(worker) == 0
+        assert " serves greet" in worker.out
+        await worker.end()
+        assert await start_post(worker) == 1
+
+
 async def test_lifespan_with_a_database(tmp_path):
     from tests.support.postgres_server import postgres_cluster
 
