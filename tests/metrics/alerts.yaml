@@ -108,7 +108,7 @@ tests:
           - exp_labels: {severity: warning, function: embed, job: x}
             exp_annotations:
               summary: Calls of embed wait 8s for a slot
-              description: "Add workers, or raise max_concurrent. Run: barnacle functions"
+              description: "Its calls hang, or it needs more workers or slots. To see which, run: barnacle functions"
       - alertname: BarnacleCallsFailing
         eval_time: 8m
         exp_alerts:
@@ -139,7 +139,7 @@ tests:
           - exp_labels: {severity: warning, function: embed, job: x}
             exp_annotations:
               summary: Calls of embed wait 9.5s for a slot
-              description: "Add workers, or raise max_concurrent. Run: barnacle functions"
+              description: "Its calls hang, or it needs more workers or slots. To see which, run: barnacle functions"
       - alertname: BarnacleCallsFailing
         eval_time: 8m
         exp_alerts:
@@ -189,7 +189,44 @@ tests:
           - exp_labels: {severity: warning, function: embed, job: x}
             exp_annotations:
               summary: 100% of the calls of embed are cancelled while they run
-              description: "The function is probably slower than the timeout of its callers. Run: barnacle functions"
+              description: "The function hangs, or is slower than the timeout of its callers. To see where, run: barnacle functions"
+
+  - name: b fails five calls and then gets none, until it succeeds after 20 minutes; c has four bad inputs
+    interval: 1m
+    input_series:
+      - {series: 'barnacle_function_runs_total{function="embed",result="ok",instance="a",job="x"}', values: "0x1 1x14 2x14"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="a",job="x"}', values: "0x30"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="b",job="x"}', values: "0x1 5x18 0x10"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="c",job="x"}', values: "4x30"}
+    alert_rule_test:
+      - {alertname: BarnacleWorkerFailing, eval_time: 3m, exp_alerts: []}
+      - alertname: BarnacleWorkerFailing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, instance: b, job: x}
+            exp_annotations:
+              summary: The last 5 calls of embed on b have failed
+              description: "See the log of this worker, and run: barnacle functions"
+      - {alertname: BarnacleWorkerFailing, eval_time: 21m, exp_alerts: []}
+
+  - name: after a minute, all calls fail on both workers
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_function_runs_total{function="embed",result="ok",instance="a",job="x"}', values: "0+10x4 40x40"}
+      - {series: 'barnacle_function_runs_total{function="embed",result="ok",instance="b",job="x"}', values: "0+10x4 40x40"}
+      - {series: 'barnacle_function_runs_total{function="embed",result="error",instance="a",job="x"}', values: "0x4 10+10x40"}
+      - {series: 'barnacle_function_runs_total{function="embed",result="error",instance="b",job="x"}', values: "0x4 10+10x40"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="a",job="x"}', values: "0x4 10+10x40"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="b",job="x"}', values: "0x4 10+10x40"}
+    alert_rule_test:
+      - {alertname: BarnacleWorkerFailing, eval_time: 8m, exp_alerts: []}
+      - alertname: BarnacleCallsFailing
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, function: embed, job: x}
+            exp_annotations:
+              summary: 100% of the calls of embed fail
+              description: "See the logs of its workers, and run: barnacle functions"
 
   - name: in one burst of 20 s, many calls wait, time out or are cancelled
     interval: 15s

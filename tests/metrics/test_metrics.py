@@ -278,7 +278,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 10
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 11
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 
