@@ -104,6 +104,11 @@ class NodeMetrics:
         text = "The slowest probe reply of the last minute, including replies still pending."
         yield _gauge("slowest_answer", "s", text, slowest if slowest else ())
 
+        expiry = self._view.certificate_expiry
+        text = "When the first of the TLS certificates that this node depends on expires."
+        timestamp = () if expiry is None else expiry.timestamp()
+        yield _gauge("certificate.expiry_timestamp", "s", text, timestamp)
+
     def _message_metrics(self) -> Iterator[Metric]:
         # The totals can dip while a message is partly sent, but counters must never decrease.
         self._traffic_totals = tuple(map(max, self._traffic_totals, self._view.traffic_totals()))

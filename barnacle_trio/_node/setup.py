@@ -395,7 +395,7 @@ async def run_node(
         nursery.start_soon(runtime.metrics.run, name=f"metrics of {name}")
         nursery.start_soon(runtime.poll_hidden_groups, name=f"groups of {name}")
         if certificates is not None:
-            runtime.view.record_certificate_warning(certificates.expiry_warning())
+            runtime.view.record_certificates(certificates.expiry(), certificates.expiry_warning())
             nursery.start_soon(
                 _watch_certificates, runtime, certificates, name=f"certificates of {name}"
             )
@@ -427,9 +427,8 @@ async def _watch_certificates(runtime: Runtime, certificates: TlsContextCache) -
     """Report certificates that expire soon. Existing connections would not reveal it."""
     while True:
         await trio.sleep(CERTIFICATE_CHECK_INTERVAL)
-        if certificates.expiry_warning() is not None:
-            await certificates.contexts()  # The files may have been renewed.
-        runtime.view.record_certificate_warning(certificates.expiry_warning())
+        await certificates.contexts()  # The files may have been renewed.
+        runtime.view.record_certificates(certificates.expiry(), certificates.expiry_warning())
 
 
 async def _watch_address(runtime: Runtime) -> None:

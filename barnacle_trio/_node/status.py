@@ -9,6 +9,7 @@ import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import datetime
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -94,6 +95,7 @@ class StatusCollector:
         self._suspended_seconds = 0.0
         self._resumed_at = -math.inf
         self._certificate_warning: str | None = None
+        self.certificate_expiry: datetime | None = None
 
         # The number of malformed messages. Each one closed its connection.
         self.undecodable = 0
@@ -164,8 +166,9 @@ class StatusCollector:
             text = f"the event loop was blocked for {stall.seconds:.1f} s by {stall.location}"
             journal.record("blocked", logging.WARNING, text)
 
-    def record_certificate_warning(self, warning: str | None) -> None:
-        """Set or clear the warning about the node's certificates. A new one is logged."""
+    def record_certificates(self, expiry: datetime | None, warning: str | None) -> None:
+        """Record when the node's certificates expire, and log the warning if it is new."""
+        self.certificate_expiry = expiry
         if warning is not None and warning != self._certificate_warning:
             self.overview.journal.record("certificate", logging.WARNING, warning)
         self._certificate_warning = warning

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._util.environment import is_quoted, read_variable
+from barnacle_trio._util.validation import check_choice
 
 if TYPE_CHECKING:
     from barnacle_trio.distribution._connections.tls_options import TlsOptions
@@ -16,16 +17,15 @@ CERT_VARIABLE = "BARNACLE_TLS_CERT"
 KEY_VARIABLE = "BARNACLE_TLS_KEY"
 CA_VARIABLE = "BARNACLE_TLS_CA"
 PASSWORD_VARIABLE = "BARNACLE_TLS_PASSWORD"  # noqa: S105 - a variable name, not a password
+CHECK_NAME_VARIABLE = "BARNACLE_TLS_CHECK_NAME"
 FILE_VARIABLES = (CERT_VARIABLE, KEY_VARIABLE, CA_VARIABLE)
-
-_PEM_STARTS = ("-----BEGIN", "LS0tLS1CRUdJT")  # The second is the first in Base64.
 
 
 def read_tls_variables() -> TlsOptions | None:
     """Return the TLS options from the environment, or None if no variable names a file.
 
     Raises:
-      ConfigurationError: the certificate or the authority is missing.
+      ConfigurationError: the certificate or the authority is missing, or a value is invalid.
     """
     paths = {name: path for name in FILE_VARIABLES if (path := _read_path(name)) is not None}
     if not paths:
@@ -42,8 +42,19 @@ def read_tls_variables() -> TlsOptions | None:
     from barnacle_trio.distribution._connections.tls_options import TlsOptions
 
     return TlsOptions(
-        paths[CERT_VARIABLE], paths.get(KEY_VARIABLE), paths[CA_VARIABLE], password=read_password()
+        paths[CERT_VARIABLE],
+        paths.get(KEY_VARIABLE),
+        paths[CA_VARIABLE],
+        check_name=read_check_name(),
+        password=read_password(),
     )
+
+
+def read_check_name() -> Literal["host", "any"]:
+    """Return the ``check_name`` for the files that the variables name."""
+    value = _read_unquoted(CHECK_NAME_VARIABLE) or "host"
+    check_choice(CHECK_NAME_VARIABLE, value, ("host", "any"))
+    return "any" if value == "any" else "host"
 
 
 def read_password() -> str | None:
@@ -52,12 +63,17 @@ def read_password() -> str | None:
 
 
 def _read_path(variable: str) -> Path | None:
-    text = read_variable(variable)
-    if text is None:
+    text = _read_unquoted(variable)
+    if not text:
         return None
 
-    # An error about a missing file would copy the private key into the log.
-    if any(start in text for start in _PEM_STARTS):
-        raise ConfigurationError(f"{variable} must be the path of a PEM file, not its content")
+    from barnacle_trio.distribution._connections.tls_options import check_not_content, expand_home
+
+    check_not_content(variable, text)
     # The files are loaded again later, when the program may have changed its directory.
-    return Path(text[1:-1] if is_quoted(text) else text).absolute()
+    return expand_home(text).absolute()
+
+
+def _read_unquoted(variable: str) -> str:
+    text = read_variable(variable) or ""
+    return text[1:-1] if is_quoted(text) else text

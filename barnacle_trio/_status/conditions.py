@@ -114,6 +114,13 @@ def describe_loss(reason: str | None) -> str:
     return _LOSS_PHRASES.get(reason, "lost its connection")
 
 
+def _describe_refusal(cause: str) -> str:
+    """Describe which side refused the other, as a phrase that follows the peer's name."""
+    if cause.startswith("its certificate"):  # `TlsStream` words all such refusals like this.
+        return f"is not trusted by this node: {cause}"
+    return f"refuses this node: {cause}"
+
+
 def describe_change(
     peer: NodeName,
     condition: Condition,
@@ -136,7 +143,7 @@ def describe_change(
             return logging.INFO, f"{peer} is no longer listed by discovery"
         case "refused":
             cause = "wrong cookie or name" if error is None else describe_peer_error(peer, error)
-            return logging.ERROR, f"{peer} refuses this node: {cause}; see: {_doctor_command(peer)}"
+            return logging.ERROR, f"{peer} {_describe_refusal(cause)}; see: {_doctor_command(peer)}"
         case "left":
             return logging.INFO, f"{peer} left the cluster"
         case "gone":
@@ -343,7 +350,7 @@ def _condition_finding(peer: PeerStatus) -> StatusFinding | None:
     error = "no response" if peer.error is None else describe_peer_error(name, peer.error.text)
     match peer.condition:
         case "refused":
-            text = f"refuses this node: {error}. Retrying will not fix this"
+            text = f"{_describe_refusal(error)}. Retrying will not fix this"
         case "away":
             text = f"{describe_loss(peer.reason)}{_visibility_hint(peer)}"
         case "gone":

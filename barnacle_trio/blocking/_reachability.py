@@ -21,6 +21,7 @@ from barnacle_trio._jobs.job import Overloaded
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import describe_loss, describe_peer_error
 from barnacle_trio._util.sockets import is_local
+from barnacle_trio.distribution._connections.tls_stream import TlsRefused
 
 if TYPE_CHECKING:
     from barnacle_trio import Barnacle, PeerStatus
@@ -230,9 +231,10 @@ def _is_connection_refused(error: Exception | None) -> bool:
 
 
 def _is_refused(peer: PeerStatus) -> bool:
-    """Return whether the peer refused the handshake for a reason other than the cookie."""
+    """Return whether the peer may have refused the handshake because of this node's name."""
     error = peer.last_error
-    return isinstance(error, HandshakeRefused) and not isinstance(error, CookieRejected)
+    has_other_cause = isinstance(error, CookieRejected | TlsRefused)
+    return isinstance(error, HandshakeRefused) and not has_other_cause
 
 
 def _describe_peer(name: str, peer: PeerStatus) -> str:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from barnacle_trio import FixedPort, Node, NodeName, epmd, local_epmd, peers_of
+from barnacle_trio import FixedPort, Node, NodeName, TlsOptions, epmd, local_epmd, peers_of
+from barnacle_trio._node.erl_flags import erl_flags
 from barnacle_trio._node.open import MAX_MESSAGE
+from barnacle_trio._node.tls_variables import read_tls_variables
 from barnacle_trio.blocking import ClusterUnreachable
 from barnacle_trio.blocking._session import ClientSettings, open_session
 from barnacle_trio.strategies._spec import parse_words, strategy_words
@@ -40,11 +43,12 @@ async def open_cluster(
     else:
         strategy, default_timeout = local_epmd(), DIAL_TIMEOUT
 
+    tls = connection.tls.options() or _tls_from_variables()
     settings = ClientSettings(
         strategy=strategy,
         cookie=await connection.cookie.find(required=True),
-        host=None if peer is None else await choose_local_host(peer.host),
-        tls=connection.tls.options(),
+        host=None if peer is None else await choose_local_host(peer.host, tls),
+        tls=tls,
         epmd=None if connection.fixed_port is None else FixedPort(connection.fixed_port),
         connect_timeout=connect_timeout or default_timeout,
         max_message=max_message,
@@ -58,6 +62,12 @@ async def open_cluster(
         if whole:
             await session.reachability.wait_for_first_round()
         yield session.node
+
+
+def _tls_from_variables() -> TlsOptions | None:
+    """Return the options from ``BARNACLE_TLS_*``, unless an option file may take precedence."""
+    has_optfile = any(flag == "ssl_dist_optfile" for flag, _ in erl_flags(os.environ))
+    return None if has_optfile else read_tls_variables()
 
 
 def _reword_for_command(message: str, peer: NodeName | None) -> str:

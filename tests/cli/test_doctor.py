@@ -293,8 +293,11 @@ async def test_tls_certificates(tmp_path):
         assert step == "tls"
         assert "refused this node's TLS: certificate expired" in found
         assert "openssl x509" in advice
+        steps = await run_doctor(node.name, *tls_flags(elsewhere))
+        assert steps["own name"]["found"].startswith("connecting as 10.0.0.7, because")
         # The node rejects the name in the handshake, without giving a reason.
-        step, found, advice = await expect_failure(node.name, *tls_flags(elsewhere))
+        options = "--name", "me@127.0.0.1", *tls_flags(elsewhere)
+        step, found, advice = await expect_failure(node.name, *options)
         assert step == "handshake"
         assert "does not allow this node to connect" in found
         assert "the certificate does not match the host in this node's name (--name)" in advice

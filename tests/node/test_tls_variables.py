@@ -2,11 +2,20 @@
 
 import pytest
 
-from barnacle_trio import ConfigurationError, NodeOptions, epmd, open_client_node, open_node
+from barnacle_trio import (
+    ConfigurationError,
+    NodeOptions,
+    TlsOptions,
+    epmd,
+    open_client_node,
+    open_node,
+)
+from barnacle_trio._node.tls_variables import read_tls_variables
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote.shop import nap
 from tests.support.beam import COOKIE, unique
-from tests.support.cli_lab import barnacle, environ
+from tests.support.cli_lab import barnacle, environ, tls_flags
+from tests.support.platforms import set_home
 from tests.support.tls_lab import Lab
 
 
@@ -49,6 +58,42 @@ async def test_incomplete_variables_are_an_error(monkeypatch, given, advice):
             pass
 
 
+def test_values_from_an_env_file(monkeypatch, tmp_path):
+    set_home(monkeypatch, tmp_path)
+    values = {"CERT": "~/node.pem", "KEY": '""', "CA": "'~/ca.pem'", "CHECK_NAME": '"any"'}
+    for name, value in values.items():
+        monkeypatch.setenv(f"BARNACLE_TLS_{name}", value)
+    expected = TlsOptions(tmp_path / "node.pem", None, tmp_path / "ca.pem", check_name="any")
+    assert read_tls_variables() == expected
+    assert TlsOptions("~/node.pem", None, "~/ca.pem", check_name="any") == expected
+
+    monkeypatch.setenv("BARNACLE_TLS_CHECK_NAME", "off")
+    with pytest.raises(ConfigurationError, match=r"BARNACLE_TLS_CHECK_NAME .*'any'.*'off'"):
+        read_tls_variables()
+
+
+@pytest.mark.parametrize(
+    ("variable", "option", "connects"),
+    [(None, None, False), ("any", None, True), ("any", "host", False), ("host", "any", True)],
+)
+async def test_check_name_option_overrides_the_variable(lab, variable, option, connects):
+    shared = lab.options("cluster.example", check_name="any")
+    env = environ(**variables(shared), BARNACLE_TLS_CHECK_NAME=variable)
+    arguments = [] if option is None else ["--tls-check-name", option]
+    async with open_node(unique("shared"), cookie=COOKIE, tls=shared) as node:
+        result = await barnacle("ping", node.name, *arguments, env=env)
+    assert (result.code == 0) == connects
+    assert ("its certificate is for 'cluster.example'" in result.err) != connects
+
+
+async def test_check_name_variable_does_not_apply_to_other_files(lab):
+    shared = lab.options("cluster.example", check_name="any")
+    env = environ(BARNACLE_TLS_CHECK_NAME="any")
+    async with open_node(unique("shared"), cookie=COOKIE, tls=shared) as node:
+        result = await barnacle("ping", node.name, *tls_flags(shared), env=env)
+    assert "its certificate is for 'cluster.example'" in result.err
+
+
 async def test_key_in_place_of_its_path_is_not_repeated(lab, monkeypatch):
     monkeypatch.setenv("BARNACLE_TLS_KEY", lab.options().key.read_text())
     with pytest.raises(ConfigurationError, match=r"^\w+ must be the path of a PEM file, not its"):
@@ -68,9 +113,10 @@ async def test_other_settings_and_memory_nodes_ignore_the_variables(lab, monkeyp
         assert await first.ping(second.name)
 
 
-async def test_password_alone_turns_nothing_on(monkeypatch):
+async def test_password_and_check_name_turn_nothing_on(monkeypatch):
     async with open_node(unique("plain"), cookie=COOKIE) as plain:
         monkeypatch.setenv("BARNACLE_TLS_PASSWORD", "open sesame")
+        monkeypatch.setenv("BARNACLE_TLS_CHECK_NAME", "any")
         async with open_node(unique("shop"), cookie=COOKIE) as shop:
             assert await shop.ping(plain.name)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 import re
 import ssl
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from operator import attrgetter
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from barnacle_trio._util.validation import wrap_file_errors
 from .tls_options import FilePath, TlsOptions
@@ -25,9 +25,9 @@ _DER_UTC_TIME = 0x17
 
 
 class Validity(NamedTuple):
-    """The period in which a certificate in the file ``path`` is valid."""
+    """The period in which a certificate is valid. ``label`` refers to it in messages."""
 
-    path: FilePath
+    label: str
     start: datetime
     end: datetime
 
@@ -43,7 +43,7 @@ def expiry_warning(validities: Iterable[Validity], now: datetime) -> str | None:
     if first is None:
         return None
 
-    subject = f"a certificate in {first.path}"
+    subject = first.label
     date = f"{first.end:%Y-%m-%d %H:%M} UTC"
     remedy = "Replace the file; no restart is needed"
     if now > first.end:
@@ -53,6 +53,15 @@ def expiry_warning(validities: Iterable[Validity], now: datetime) -> str | None:
     return (
         f"{subject} expires within {f'{days} days' if days > 1 else 'a day'}, on {date}. {remedy}"
     )
+
+
+def peer_validity(peer: str, certificate: Mapping[str, Any]) -> Validity:
+    """Return the validity period of a certificate from ``getpeercert``."""
+    start, end = (
+        datetime.fromtimestamp(ssl.cert_time_to_seconds(certificate[field]), UTC)
+        for field in ("notBefore", "notAfter")
+    )
+    return Validity(f"the certificate of {peer}", start, end)
 
 
 def read_validities(options: TlsOptions) -> list[Validity]:
@@ -72,7 +81,7 @@ def _read_file(path: FilePath) -> Iterator[Validity]:
 
     for pem in _PEM_CERTIFICATE.findall(text):
         with suppress(ValueError, IndexError):  # Only OpenSSL decides whether a file is usable.
-            yield Validity(path, *_parse_dates(ssl.PEM_cert_to_DER_cert(pem)))
+            yield Validity(f"a certificate in {path}", *_parse_dates(ssl.PEM_cert_to_DER_cert(pem)))
 
 
 def _parse_dates(der: bytes) -> tuple[datetime, datetime]:

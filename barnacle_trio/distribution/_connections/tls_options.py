@@ -8,6 +8,7 @@ strings, binaries of plain text, lists and tuples.
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -29,6 +30,9 @@ NameCheck: TypeAlias = Literal["host", "any"] | Callable[[NodeName, Mapping[str,
 
 FilePath: TypeAlias = str | Path
 
+# The shortest key has 64 characters in Base64. `Path` removes some of its slashes.
+_BASE64_RUN = re.compile(r"[A-Za-z0-9+/]{56,}")
+
 
 @dataclass(frozen=True)
 class TlsOptions:
@@ -37,15 +41,16 @@ class TlsOptions:
     Either all nodes of a cluster use TLS or none, because the protocol does not negotiate it. The
     cookie is still checked inside TLS.
 
-    All files are in PEM format. When a connection is made, changed files are loaded again, so a new
-    certificate needs no restart. If the new files cannot be used (for example, the key does not
-    belong to the certificate), the last good ones stay in use. Existing connections stay open.
+    All files are in PEM format, and a path may begin with ``~``. Changed files are loaded again, so
+    a new certificate needs no restart. If the new files cannot be used (for example, the key does
+    not belong to the certificate), the last good ones stay in use. Existing connections stay open.
 
     Args:
       cert: the file with this node's certificate, followed by any intermediate certificates.
       key: the file with its private key, or None if the key is in ``cert``.
       ca: the file with the trusted authorities. No others are trusted, not even the system's.
-        Required unless ``verify`` is off.
+        Required unless ``verify`` is off. An intermediate authority is enough, but if the file has
+        any root, every chain must lead to one of its roots.
       verify: require every peer to present a certificate signed by one of these authorities. If
         off, attackers between the nodes can read and change everything.
       client_certificates: also require a certificate on incoming connections. If off, only the
@@ -67,7 +72,7 @@ class TlsOptions:
     Revocation lists are not used. To revoke certificates, replace the authority in ``ca``.
 
     Raises:
-      ConfigurationError: the options contradict each other.
+      ConfigurationError: the options contradict each other, or a file's content is given as a path.
     """
 
     cert: FilePath
@@ -82,6 +87,12 @@ class TlsOptions:
     minimum_version: Literal["1.2", "1.3"] = field(default="1.2", kw_only=True)
 
     def __post_init__(self) -> None:
+        for name in ("cert", "key", "ca", "client_cert", "client_key"):
+            path = getattr(self, name)
+            check_not_content(f"the TLS option {name}", path)
+            if str(path).startswith("~"):
+                object.__setattr__(self, name, expand_home(path))
+
         if self.verify and self.ca is None:
             raise ConfigurationError(
                 "verify=True needs ca=, the file of trusted certificate authorities"
@@ -94,6 +105,20 @@ class TlsOptions:
             )
         check_predicate("check_name", self.check_name)
         check_choice("minimum_version", self.minimum_version, ("1.2", "1.3"))
+
+
+def check_not_content(name: str, path: FilePath | None) -> None:
+    """Refuse PEM or Base64 text as a path, since an error about the file would reveal a key."""
+    text = str(path)
+    is_base64 = _BASE64_RUN.search(text) and not text.islower() and not Path(text).suffix
+    is_encoded = is_base64 or "-----BEGIN" in text
+    if is_encoded and not os.path.exists(text):  # noqa: PTH110 - `Path` raises for a long name
+        raise ConfigurationError(f"{name} must be the path of a PEM file, not its content")
+
+
+def expand_home(path: FilePath) -> Path:
+    """Expand a leading ``~``, which systemd and env files leave as it is."""
+    return Path(os.path.expanduser(path))  # noqa: PTH111 - `Path` raises if there is no home
 
 
 # -- Erlang's option file --------------------------------------------------------------------------

@@ -45,6 +45,18 @@ _INCOMPATIBLE_REASONS = frozenset(
 )
 _ALERT_PATTERN = re.compile(r"\balert ([a-z]+(?: [a-z]+)*)")
 
+# The remedies for a refused certificate. The patterns match the results of the name check,
+# OpenSSL's verification errors, and the alerts that the certificate's owner receives for them.
+_REMEDIES = {
+    "^its certificate (is for|lists no)": "Issue one for that host, or if the cluster shares a "
+    'certificate, set BARNACLE_TLS_CHECK_NAME, --tls-check-name or check_name= to "any"',
+    "issuer certificate|self.signed|unknown ca": "Add any intermediate certificates to the "
+    "certificate file of {owner}, and check that the CA file of each node has its authority",
+    "expired": "Renew the certificate of {owner}, or its authority if that has expired",
+    "certificate purpose|unsupported certificate": "Issue the certificate of {owner} with the "
+    "extended key usages serverAuth and clientAuth",
+}
+
 
 class TlsRefused(HandshakeRefused):
     """One node rejects the other's certificate, or the nodes have no TLS version in common."""
@@ -113,7 +125,12 @@ class TlsStream(trio.abc.Stream):
         needs_certificate = self._dialled is not None or options.client_certificates
         if not (options.verify and needs_certificate):
             return None
-        return certificate_name_problem(self._tls.getpeercert() or {}, name, options.check_name)
+        problem = certificate_name_problem(self.peer_certificate(), name, options.check_name)
+        return problem and with_remedy(problem, name)
+
+    def peer_certificate(self) -> Mapping[str, Any]:
+        """Return the fields of the peer's certificate, or none if it has not been verified."""
+        return self._tls.getpeercert() or {}
 
     def version(self) -> str | None:
         """Return the TLS version, such as ``TLSv1.3``, or None before the handshake."""
@@ -184,14 +201,15 @@ class TlsStream(trio.abc.Stream):
         cause = broken.__cause__
         peer = self._peer_label
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return TlsRefused(f"{peer}: its certificate is refused: {cause.verify_message}")
+            problem = with_remedy(cause.verify_message, peer)
+            return TlsRefused(f"{peer}: its certificate is refused: {problem}")
         if not isinstance(cause, ssl.SSLError) or isinstance(cause, _EOF_ERRORS):
             hint = "" if self._dialled is None else "; it may be a node without TLS"
             return PeerUnreachable(f"{peer} disconnected during the TLS handshake{hint}")
 
         alert = _received_alert(broken)
         if alert is not None:
-            return TlsRefused(f"{peer} refused this node's TLS: {alert}")
+            return TlsRefused(f"{peer} refused this node's TLS: {with_remedy(alert, 'this node')}")
 
         reason = cause.reason or "UNKNOWN"
         detail = reason.replace("_", " ").lower()
@@ -202,6 +220,14 @@ class TlsStream(trio.abc.Stream):
         if reason in _NOT_TLS_REASONS:
             return RemoteProtocolError(f"{peer} does not speak TLS; it may be a node without TLS")
         return RemoteProtocolError(f"{peer} sent invalid TLS data: {detail}")
+
+
+def with_remedy(problem: str, owner: str) -> str:
+    """Append the usual remedy, if there is one, to a problem with the certificate of ``owner``."""
+    for pattern, remedy in _REMEDIES.items():
+        if re.search(pattern, problem):
+            return f"{problem}. {remedy.format(owner=owner)}"
+    return problem
 
 
 def handshake_header(stream: trio.abc.Stream) -> int:
@@ -258,11 +284,11 @@ def certificate_name_problem(
             return None if as_bool(result) else "its certificate does not pass check_name"
         except ConfigurationError as error:
             return f"check_name cannot accept its certificate: {error}"
-    if _matches_host(certificate, name.host):
+    if matches_host(certificate, name.host):
         return None
 
     host = shorten(name.host)
-    names = [value for _, value in _subject_alt_names(certificate)]
+    names = [value for _, value in subject_alt_names(certificate)]
     if not names:
         return f"its certificate lists no host names, so it is not valid for {host}"
 
@@ -272,13 +298,13 @@ def certificate_name_problem(
     return f"its certificate is for {listed}, not for {host}"
 
 
-def _subject_alt_names(certificate: Mapping[str, Any]) -> list[tuple[str, str]]:
+def subject_alt_names(certificate: Mapping[str, Any]) -> list[tuple[str, str]]:
     entries: tuple[tuple[str, str], ...] = certificate.get("subjectAltName", ())
     return [(kind, value) for kind, value in entries if kind in ("DNS", "IP Address")]
 
 
-def _matches_host(certificate: Mapping[str, Any], host: str) -> bool:
-    names = _subject_alt_names(certificate)
+def matches_host(certificate: Mapping[str, Any], host: str) -> bool:
+    names = subject_alt_names(certificate)
     address = _parse_ip_address(host)
     if address is not None:
         # DNS entries count too, because that is where Erlang looks for an address.

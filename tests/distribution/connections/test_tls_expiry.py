@@ -7,9 +7,10 @@ import pytest
 import trustme
 
 from barnacle_trio import open_node
-from barnacle_trio._node import setup
+from barnacle_trio._node import metrics, setup
 from barnacle_trio.distribution._connections import tls
 from barnacle_trio.distribution._connections.tls_expiry import expiry_warning, read_validities
+from barnacle_trio.metrics import read_metrics
 from tests.support.beam import COOKIE, unique
 from tests.support.process import until
 from tests.support.tls_lab import Lab
@@ -83,3 +84,23 @@ async def test_warning_lasts_until_renewal(days, phrase, verify, tmp_path, monke
         await until(lambda: not warnings())
 
     assert caplog.messages.count(warning) == 1
+
+
+async def test_metric_follows_an_early_renewal(tmp_path, monkeypatch):
+    monkeypatch.setattr(setup, "CERTIFICATE_CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr(metrics, "MEASURE_INTERVAL", 0.01)
+    monkeypatch.setattr(tls, "RELOAD_INTERVAL", 0)
+    lab = Lab(tmp_path)
+
+    def expiry():
+        [metric] = (metric for metric in read_metrics(node) if "certificate" in metric.name)
+        return [datetime.fromtimestamp(sample.value, UTC) for sample in metric.samples]
+
+    async with open_node(unique("plain"), cookie=COOKIE) as node:
+        assert expiry() == []
+
+    options = issue(lab, END, lifetime=40 * 365 * DAY)
+    async with open_node(unique("node"), cookie=COOKIE, tls=options) as node:
+        await until(lambda: expiry() == [END])
+        issue(lab, END + DAY, lifetime=40 * 365 * DAY)
+        await until(lambda: expiry() == [END + DAY])

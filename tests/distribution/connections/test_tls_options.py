@@ -1,16 +1,18 @@
 """`TlsOptions`, Erlang's ``-ssl_dist_optfile``, and malformed certificate files."""
 
+import base64
 import re
 import ssl
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import trustme
 
 from barnacle_trio import Atom, ConfigurationError, NodeOptions, TlsOptions, open_node
 from barnacle_trio.distribution._connections import tls_options
 from tests.support.beam import COOKIE, unique
-from tests.support.tls_lab import Lab
+from tests.support.tls_lab import SERVER_AUTH, Lab, open_tls_pair
 
 VALID_TERMS = {
     "": [],
@@ -185,8 +187,6 @@ DAMAGED_FILES = {
     "missing": (lambda _: None, ""),
     "empty": (lambda _: b"", ""),
     "something else": (lambda _: b"no certificate\n", ""),
-    # OpenSSL silently skips the first certificate of such a file, or all of them.
-    "utf-8-sig": (lambda text: (text * 2).encode("utf-8-sig"), "begins with a byte-order mark: s"),
     "utf-16": (lambda text: (text * 2).encode("utf-16"), "is UTF-16 text: save it as UTF-8"),
     # This happens to files that pass through environment variables, email or YAML.
     "return": (lambda text: text.replace("\n", "\r").encode(), NO_LINE_BREAKS),
@@ -223,6 +223,70 @@ async def test_unusable_pem_files(tmp_path, field, damage):
     expected = f"{re.escape(str(path))}: it {message}" if message else path.name
     with pytest.raises(ConfigurationError, match=expected):
         await opens(tls)
+
+
+@pytest.mark.skipif(ssl.OPENSSL_VERSION_INFO < (3,), reason="OpenSSL 3 skips the mark")
+async def test_byte_order_marks(tmp_path):
+    tls = Lab(tmp_path).options()
+    change(tls.ca, lambda text: text.encode() + trustme.CA().cert_pem.bytes())
+    for path in (tls.cert, tls.key, tls.ca):
+        change(path, lambda text: text.encode("utf-8-sig"))
+    async with open_tls_pair(tls, tls) as (one, other):
+        assert await one.ping(other.name)
+
+
+@pytest.mark.parametrize("field", ["cert", "ca"])
+async def test_files_joined_without_a_newline(tmp_path, field):
+    tls = Lab(tmp_path).options()
+    change(getattr(tls, field), lambda text: (text.strip() + text).encode())
+    with pytest.raises(ConfigurationError, match="without a final newline was joined"):
+        await opens(tls)
+
+
+async def test_own_certificate_last_in_the_chain(tmp_path):
+    lab = Lab(tmp_path)
+    certificate = lab.ca.create_child_ca().issue_cert("127.0.0.1")
+    certificate.cert_chain_pems.reverse()
+    with pytest.raises(ConfigurationError, match="own certificate before any intermediate"):
+        await opens(lab.write(certificate))
+
+
+async def test_certificate_only_for_servers(tmp_path, caplog):
+    await opens(Lab(tmp_path).special(addresses=["127.0.0.1"], usage=[SERVER_AUTH]))
+    assert "with the extended key usages serverAuth and clientAuth" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("actual", "given"),
+    [("a b", "a b\n"), ("a b", '"a b"\r'), ("a b\n", "a b\n"), ("'a b'", "'a b'")],
+)
+async def test_password_with_a_line_end_or_quotes(tmp_path, actual, given):
+    assert await opens(Lab(tmp_path).encrypted(actual, password=given))
+
+
+@pytest.mark.parametrize("kind", [str, Path, str.encode])
+@pytest.mark.parametrize(
+    "rewrite",
+    [
+        lambda text: text,
+        lambda text: text.partition("\n")[2],
+        lambda text: "".join(text.splitlines()[1:-1]),
+        lambda text: base64.encodebytes(text.encode()).decode(),
+    ],
+    ids=["PEM", "no first line", "only the body", "Base64"],
+)
+def test_key_in_place_of_its_path(tmp_path, rewrite, kind):
+    key = kind(rewrite(Lab(tmp_path).options().key.read_text()))
+    message = "^the TLS option key must be the path of a PEM file, not its content$"
+    with pytest.raises(ConfigurationError, match=message):
+        TlsOptions("node.pem", key, "ca.pem")
+
+
+def test_long_path_is_not_mistaken_for_a_key(tmp_path):
+    existing = tmp_path / ("Key" * 20)
+    existing.touch()
+    for path in existing, f"{existing}2.pem", "/run/secrets" * 6:
+        assert TlsOptions("node.pem", path, "ca.pem").key == path
 
 
 async def test_der_certificate(tmp_path):

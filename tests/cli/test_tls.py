@@ -1,0 +1,93 @@
+"""How commands name themselves with TLS, and what they say about refused certificates."""
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from barnacle_trio import epmd, open_barnacle, open_node
+from barnacle_trio.cli._options import choose_local_host
+from tests.remote.shop import nap
+from tests.support.beam import COOKIE, unique
+from tests.support.cli_lab import barnacle, tls_flags
+from tests.support.process import until
+from tests.support.tls_lab import CLIENT_AUTH, YESTERDAY, Lab
+
+pytestmark = pytest.mark.real_time
+
+
+@pytest.fixture
+def lab(tmp_path):
+    return Lab(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("names", "check_name", "expected"),
+    [
+        (["a.example", "own.example", "127.0.0.1"], "host", "127.0.0.1"),  # `allow=` may name it.
+        (["a.example", "own.example"], "host", "own.example"),
+        (["a.example", "own.example"], "any", "own.example"),
+        (["a.example"], "host", "a.example"),
+        (["a.example"], "any", "127.0.0.1"),
+        (["10.1.2.3"], "host", "10.1.2.3"),
+        (["*.pods.example"], "host", "barnacle.pods.example"),
+    ],
+)
+async def test_host_suits_the_certificate(lab, monkeypatch, names, check_name, expected):
+    monkeypatch.setenv("BARNACLE_NAME", "shop@own.example")
+    tls = lab.options(*names, check_name=check_name)
+    assert await choose_local_host("127.0.0.1", tls) == expected
+    assert await choose_local_host("127.0.0.1") == "127.0.0.1"
+
+
+async def test_host_with_unusual_certificates(lab):
+    only_for_clients = lab.special(dns=["a.example"], usage=[CLIENT_AUTH])
+    assert await choose_local_host("127.0.0.1", only_for_clients) == "a.example"
+    missing = replace(only_for_clients, cert="missing.pem")
+    assert await choose_local_host("127.0.0.1", missing) == "127.0.0.1"
+
+
+@pytest.mark.slow
+async def test_commands_with_a_certificate_for_a_host_name(lab, nursery):
+    flags = tls_flags(lab.options("ops.example", file="ops"))
+    async with open_node(unique("worker"), cookie=COOKIE, tls=lab.options()) as worker:
+        await nursery.start(worker.serve, nap)
+        for words in "ping", "status", "doctor", "functions", "call nap 0 --node":
+            result = await barnacle(*words.split(), worker.name, *flags)
+            assert (result.code, result.err) == (0, ""), result
+
+
+async def test_doctor_warns_of_both_certificates(lab):
+    tomorrow = datetime.now(UTC) + timedelta(hours=20)
+    tls = lab.special(addresses=["127.0.0.1"], not_after=tomorrow)
+    async with open_node(unique("worker"), cookie=COOKIE, tls=tls) as worker:
+        result = await barnacle("doctor", worker.name, "--json", *tls_flags(tls))
+
+    own, peers = (line["found"] for line in result.json_lines() if line["state"] == "warning")
+    assert own.startswith(f"a certificate in {tls.cert} expires within a day")
+    assert peers.startswith(f"the certificate of {worker.name} expires within a day")
+    assert result.code == 0
+
+
+@pytest.mark.slow
+async def test_messages_say_whose_certificate_has_expired(lab):
+    good, expired = lab.options(), lab.special(addresses=["127.0.0.1"], not_after=YESTERDAY)
+
+    def findings(node):
+        return " ".join(finding.text for finding in node.status().headline.findings)
+
+    async with (
+        open_node(unique("healthy"), cookie=COOKIE, tls=good) as healthy,
+        open_node(unique("broken"), cookie=COOKIE, tls=expired) as broken,
+        open_barnacle(epmd([broken.name]), healthy),
+        open_barnacle(epmd([healthy.name]), broken),
+    ):
+        await until(lambda: all("Retrying" in findings(node) for node in (healthy, broken)))
+        assert "is not trusted by this node" in findings(healthy)
+        assert f"Renew the certificate of {broken.name}" in findings(healthy)
+        assert "Renew the certificate of this node" in findings(broken)
+
+        arguments = "call", "nap", "0", "--node", broken.name, "--timeout", "3"
+        result = await barnacle(*arguments, *tls_flags(good))
+        assert f"Renew the certificate of {broken.name}" in result.err
+        assert "BARNACLE_NAME" not in result.err
