@@ -17,8 +17,8 @@ PACKAGES = {
     "epmd": "erlang-base", "erl": "erlang-base", "erl with compiler": "erlang-base",
     "erl with ssl": "erlang-base erlang-ssl", "fish": "fish", "initdb": "postgresql",
     "ip": "iproute2", "knotd": "knot", "libfaketime": "faketime", "libpq": "libpq5",
-    "nft": "nftables", "nginx": "nginx-light", "pgbouncer": "pgbouncer", "postgres": "postgresql",
-    "promtool": "prometheus", "systemd-analyze": "systemd",
+    "nft": "nftables", "nginx": "nginx-light", "openssl": "openssl", "pgbouncer": "pgbouncer",
+    "postgres": "postgresql", "promtool": "prometheus", "systemd-analyze": "systemd",
     "uwsgi_python3": "uwsgi-plugin-python3", "zsh": "zsh",
 }  # fmt: skip
 """The Debian packages that provide each requirement."""
