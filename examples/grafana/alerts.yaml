@@ -4,12 +4,31 @@ groups:
   - name: barnacle
     rules:
       - alert: BarnacleNodeRefused
-        expr: max by (peer) (barnacle_peer_absence_seconds{condition="refused"}) > 60
+        # A node whose own certificate has expired reports all its healthy peers as refused.
+        expr: >-
+          max by (peer) (barnacle_peer_absence_seconds{condition="refused"}
+          unless on (job, instance) barnacle_certificate_expiry_timestamp_seconds < time()) > 60
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.peer }} cannot connect: wrong cookie, name or certificate"
           description: "Retrying will not help. On a node that cannot reach it, run: barnacle doctor {{ $labels.peer }}"
+
+      - alert: BarnacleCertificateExpiring
+        expr: barnacle_certificate_expiry_timestamp_seconds - time() > 0 < 7 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "A TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Renew the node's certificate, or its authority."
+
+      - alert: BarnacleCertificateExpired
+        expr: barnacle_certificate_expiry_timestamp_seconds <= time()
+        labels:
+          severity: critical
+        annotations:
+          summary: "A TLS certificate of {{ $labels.instance }} has expired"
+          description: "New connections fail. Replace the file that the node's log names."
 
       - alert: BarnacleNodeAway
         expr: max by (peer) (barnacle_peer_absence_seconds{condition="away"}) > 300

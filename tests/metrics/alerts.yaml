@@ -41,6 +41,38 @@ tests:
               summary: b cannot detect nodes that join or leave
               description: "Discovery fails or is paused, or the event loop of the program is blocked. Run: barnacle status NODE"
 
+  - name: the certificate of c expires after two minutes, and that of a lasts for a month
+    interval: 15s
+    input_series:
+      - {series: 'barnacle_certificate_expiry_timestamp_seconds{instance="a",job="x"}', values: "2592000x40"}
+      - {series: 'barnacle_certificate_expiry_timestamp_seconds{instance="c",job="x"}', values: "120x40"}
+      - {series: 'barnacle_peer_absence_seconds{peer="c@h",condition="refused",instance="a",job="x"}', values: "_x8 0+15x32"}
+      - {series: 'barnacle_peer_absence_seconds{peer="a@h",condition="refused",instance="c",job="x"}', values: "_x8 0+15x32"}
+    alert_rule_test:
+      - {alertname: BarnacleCertificateExpired, eval_time: 1m, exp_alerts: []}
+      - alertname: BarnacleCertificateExpiring
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: c, job: x}
+            exp_annotations:
+              summary: A TLS certificate of c expires in 1m 0s
+              description: Renew the node's certificate, or its authority.
+      - {alertname: BarnacleCertificateExpiring, eval_time: 5m, exp_alerts: []}
+      - alertname: BarnacleCertificateExpired
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: c, job: x}
+            exp_annotations:
+              summary: A TLS certificate of c has expired
+              description: New connections fail. Replace the file that the node's log names.
+      - alertname: BarnacleNodeRefused
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, peer: c@h}
+            exp_annotations:
+              summary: "c@h cannot connect: wrong cookie, name or certificate"
+              description: "Retrying will not help. On a node that cannot reach it, run: barnacle doctor c@h"
+
   - name: of three nodes, c is cut off
     interval: 15s
     input_series:

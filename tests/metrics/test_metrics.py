@@ -250,6 +250,7 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
     labels = {name: dict(pairs).keys() | TARGET_LABELS for name, pairs in series}
     # This series does not exist until a peer has answered a probe.
     labels["barnacle_slowest_answer_seconds"] = TARGET_LABELS
+    labels["barnacle_certificate_expiry_timestamp_seconds"] = TARGET_LABELS  # only with TLS
     used = set()
     for expression in expressions():
         names = re.findall(r"barnacle_\w+", expression)
@@ -278,7 +279,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 11
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 13
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 
