@@ -53,11 +53,6 @@ class Network(Protocol):
         """Which process runs the port mapper that this node is registered with."""
         ...
 
-    @property
-    def has_fixed_port(self) -> bool:
-        """Whether all peers listen on one known port, so that `locate` cannot show a restart."""
-        ...
-
     def stop_listening(self) -> None:
         """Stop accepting connections, but keep the name registered.
 
