@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from time import perf_counter, time_ns
-from typing import Any
+from typing import Any, Self
 
 import trio
 from outcome import Error, Outcome, Value
@@ -36,7 +37,8 @@ def open_many(
     loop = get_loop()
     caller = loop.get_caller()
     jobs = _Jobs(loop)
-    block = _open_results(caller, function, iter(arguments), jobs.operation)
+    reader = _ArgumentReader(iter(arguments), loop.run_as_caller(copy_context))
+    block = _open_results(caller, function, reader, jobs.operation)
     # If results could be unread, each request for arguments would wait behind them.
     with iterate_blocking(jobs, block, partial(caller.has_worker, function), max_unread=0):
         yield jobs
@@ -44,9 +46,9 @@ def open_many(
 
 @asynccontextmanager
 async def _open_results(
-    caller: Caller, function: Any, arguments: Iterator[Any], operation: Operation
+    caller: Caller, function: Any, reader: _ArgumentReader, operation: Operation
 ) -> AsyncIterator[ReadAhead]:
-    async with open_calls(caller, function, arguments, partial(_ThreadFeeder, operation)) as done:
+    async with open_calls(caller, function, reader, partial(_ThreadFeeder, operation)) as done:
         yield partial(_read_ahead, done)
 
 
@@ -55,6 +57,36 @@ async def _read_ahead(done: JobResults[Any]) -> list[Job[Any]]:
     while done.has_arrived_items and len(jobs) < MAX_FORWARDED_RESULTS:
         jobs.append(done.receive_nowait())
     return jobs
+
+
+class _ArgumentReader:
+    """Yields each argument with the context variables for its call.
+
+    As on Trio, a call has the values with which the block was entered, and those that the iterator
+    sets. But here the iterator must run in the same context as the body of the block, whose values
+    may belong to another argument.
+    """
+
+    def __init__(self, arguments: Iterator[Any], context: Context) -> None:
+        self._arguments = arguments
+        self._context = context
+        # These stay, because setting a variable to the value that it already has leaves no trace.
+        self._set_by_iterator: set[ContextVar[Any]] = set()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> tuple[Any, Context]:
+        before = copy_context()
+        argument = next(self._arguments)
+
+        context = self._context.copy()
+        for variable, value in copy_context().items():
+            if variable not in before or before[variable] is not value:
+                self._set_by_iterator.add(variable)
+            if variable in self._set_by_iterator:
+                context.run(variable.set, value)
+        return argument, context
 
 
 class _UnconvertedJob(Job[Any]):
@@ -139,17 +171,17 @@ class _ThreadFeeder(CallFeeder):
 
     # -- in the caller's thread -------------------------------------------------------------------
 
-    def _read_batch(self, arguments: Iterator[Any], count: int) -> None:
+    def _read_batch(self, arguments: _ArgumentReader, count: int) -> None:
         deadline = perf_counter() + MAX_READ_SECONDS
         total_bytes = 0
         for _ in range(count):
             try:
-                argument = next(arguments)
+                argument, context = next(arguments)
             except Exception as error:
                 self._add(error)
                 return
 
-            call, size = self._encode(argument)
+            call, size = context.run(self._encode, argument)
             self._add((argument, call))
             total_bytes += size
             if total_bytes > MAX_READ_BYTES or perf_counter() > deadline:
@@ -162,7 +194,7 @@ class _ThreadFeeder(CallFeeder):
         Return an `Outcome` with the call or the exception, and the encoded size in bytes.
         """
         try:
-            call = self._operation.loop.run_as_caller(super()._create_call, argument)
+            call = super()._create_call(argument)
             call.encode_request()
         except Exception as error:
             return Error(error), 0

@@ -26,8 +26,10 @@ from barnacle_trio import (
     ProcessDown,
     RemoteError,
     current_node,
+    propagate_context,
     remote,
 )
+from barnacle_trio._util.propagation import variables
 from barnacle_trio.etf import EncodeError
 from barnacle_trio.metrics import prometheus_text
 from tests.remote.clients import in_each_client, worker  # noqa: F401 - a fixture
@@ -348,6 +350,51 @@ async def test_values_are_converted_in_the_context_and_thread_of_their_caller(cl
             await call(client, method, functions, bad)
         kinds = ["argument", "result", "bad argument", "exception"]
         assert seen == {(kind, name, thread) for kind in kinds}, method
+
+
+@pytest.fixture
+def propagated():
+    yield propagate_context(ContextVar("propagated", default="-"))
+    variables.clear()
+
+
+@in_each_client
+async def test_run_many_ignores_context_variables_that_its_body_sets(client, propagated):
+    @dataclass
+    class Row:
+        def __post_init__(self):
+            converted_with.add(propagated.get())
+
+    @remote(max_concurrent=1)
+    async def seen(row: Row) -> str:
+        return propagated.get()
+
+    converted_with = set()
+    client.serve(seen)
+    propagated.set("entered")
+    async with client.run_many(seen, [Row()] * 20) as done:
+        async for job in done:
+            assert job.result == "entered"
+            propagated.set("body")
+    assert converted_with == {"entered"}
+
+
+@in_each_client
+async def test_run_many_sends_context_variables_that_its_iterable_sets(client, propagated):
+    @remote(max_concurrent=1)
+    async def seen(row: str) -> str:
+        return propagated.get()
+
+    def rows():
+        for row in ["ann", "bob"] * 20:
+            propagated.set(row)
+            yield row
+
+    client.serve(seen)
+    async with client.run_many(seen, rows()) as done:
+        async for job in done:
+            assert job.result == job.argument
+            propagated.set("bob" if job.argument == "ann" else "ann")
 
 
 @in_each_client

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextvars import ContextVar, copy_context
+from itertools import islice
 
 import pytest
 import trio
@@ -105,6 +106,24 @@ def test_value_travels_from_the_blocking_client():
                     assert set(items) == {expected}
 
     with open_client(*FUNCTIONS, *STREAMS) as client:
+        copy_context().run(check, client)
+
+
+def test_iterable_of_a_blocking_run_many_sees_what_the_body_sets():
+    def rows():
+        while request_id.get() != "stop":
+            yield 0
+
+    def check(client):
+        with client.run_many(plain, islice(rows(), 100)) as done:
+            results = []
+            for job in done:
+                results.append(job.result)
+                request_id.set("stop")
+        assert set(results) == {"-"}
+        assert len(results) < 100
+
+    with open_client(plain) as client:
         copy_context().run(check, client)
 
 
