@@ -286,11 +286,11 @@ def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exc
     """
     if str(error) == message:
         return error
-    if _needs_exact_class(type(error)):
-        vars(error)["__notes__"] = [printable(message)]  # `add_note` fails for a frozen dataclass.
-        return error
     if not error.args and type(error).__str__ is BaseException.__str__:
         object.__setattr__(error, "args", (message,))
+        return error
+    if _needs_exact_class(type(error)):
+        vars(error)["__notes__"] = [printable(message)]  # `add_note` fails for a frozen dataclass.
         return error
 
     # The arguments stay as they were raised, so only a subclass can change the message.

@@ -152,6 +152,16 @@ async def test_class_with_equality_or_a_registry_arrives_as_itself(listed):
     assert Registered.by_name["Refused"] is Refused
 
 
+async def test_class_with_a_registry_and_no_arguments_shows_the_message():
+    class QuotaError(Refused):
+        def __str__(self):
+            return "quota used up"
+
+    arrived = await send(QuotaError(), Refused)
+    assert (type(arrived), str(arrived)) == (Refused, "quota used up")
+    assert Registered.by_name["Refused"] is Refused
+
+
 class Account(pydantic.BaseModel):
     age: int = pydantic.Field(gt=0)
     tags: list[int] = []
