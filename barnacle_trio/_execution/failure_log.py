@@ -16,8 +16,8 @@ from .failure import Failure, take_context
 logger = logging.getLogger("barnacle_trio.messages")
 logger.addFilter(escape_traceback)
 
-# The most errors of one kind that a remote function logs per interval. While it fails more often,
-# only one error per interval is logged.
+# Up to this rate, a remote function logs all errors of one kind. While it fails more often, only
+# one error per interval is logged.
 MAX_ERRORS_PER_INTERVAL = 10
 INTERVAL_SECONDS = 60.0
 
@@ -37,7 +37,7 @@ class FailureLog:
         # A remote function runs as a job, but its users only know calls.
         self._unit = "call" if is_remote_function and unit == "job" else unit
         self._log = logger.error if is_remote_function else logger.warning
-        burst = MAX_ERRORS_PER_INTERVAL - 1 if is_remote_function else 0
+        burst = MAX_ERRORS_PER_INTERVAL if is_remote_function else 0
         self._limiter = LogLimiter(INTERVAL_SECONDS, burst=burst)
         self._context = copy_context()  # For log records that belong to no call.
         self._has_timer = False
