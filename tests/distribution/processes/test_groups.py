@@ -1,6 +1,7 @@
 """Process groups between in-memory nodes, including invalid input and limits."""
 
 import gc
+import logging
 from copy import copy
 from unittest.mock import Mock
 
@@ -293,7 +294,8 @@ async def test_closed_node_raises():
         await wait_all_tasks_blocked()
 
 
-async def test_invalid_messages_are_counted(a, b, caplog):
+async def test_invalid_messages_are_logged_and_ignored(a, b, caplog):
+    caplog.set_level(logging.DEBUG, "barnacle_trio.messages")  # This includes the repetitions.
     async with b.open_mailbox() as there:
         there.join_group("pg", 1)
         await a.group_members("pg", 1)
@@ -322,12 +324,11 @@ async def test_invalid_messages_are_counted(a, b, caplog):
             await b.send(scope.pid, message)
             await a.send(scope.pid, message)
         assert await settled_members(a, 1) == [there.pid]
-        assert scope.invalid_messages == 3 * len(sent)
-        assert "invalid data" in caplog.text
+        assert caplog.text.count("invalid data") == 3 * len(sent)
         assert a.nodes.value == {B}
 
 
-async def test_unknown_scopes_and_groups_are_ignored(a, b):
+async def test_unknown_scopes_and_groups_are_ignored(a, b, caplog):
     async with b.open_mailbox() as there:
         await a.group_members("pg", 1)
         await b.send(("pg", A), pg.join(there.pid, 1, there.pid))
@@ -343,7 +344,7 @@ async def test_unknown_scopes_and_groups_are_ignored(a, b):
         await b.send(("pg", A), (Atom("leave"), scope, [there.pid] * 2, [3]))
         assert await settled_members(a, 2) == [there.pid]
         assert await settled_members(a, 3) == []
-        assert a._runtime.groups.scope("pg").invalid_messages == 0
+        assert "invalid data" not in caplog.text
 
 
 async def test_restarted_scope_replaces_old_one(a, b):

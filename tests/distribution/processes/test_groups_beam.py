@@ -1,5 +1,6 @@
 """Process groups that a node shares with a BEAM node."""
 
+import logging
 from contextlib import asynccontextmanager
 
 import pytest
@@ -163,13 +164,14 @@ async def test_group_names_can_be_any_term(pair):
         assert len(await node.group_names("pg")) == len(names)
 
 
-async def test_signals_reach_members_but_spare_scope(pair):
+async def test_signals_reach_members_but_spare_scope(pair, caplog):
+    caplog.set_level(logging.DEBUG, "barnacle_trio.messages")  # This includes the repetitions.
     node, peer = pair
     async with node.open_mailbox() as box:
         box.join_group("pg", WORKERS)
         await wait_for_counts(node, peer, 1, 0)
         await peer.eval(f"[{{pg, '{node.name}'}} ! J || J <- [hello, {{'EXIT', self(), kill}}]]")
-        await until(lambda: node._runtime.groups.scope("pg").invalid_messages == 2)
+        await until(lambda: caplog.text.count("invalid data") == 2)
         known = "element(2, process_info(whereis(pg), monitors))"
         scopes = f"[P || {{process, P}} <- {known}, node(P) =/= node()]"
         assert await peer.eval(f"[exit(P, kill) || P <- {scopes}]") == "[true]"
