@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import logging
-import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from types import NoneType
 from typing import Any, TypeAlias
 
-from barnacle_trio._conversion.hints import name_of
+from barnacle_trio._conversion.api import namespace_of
+from barnacle_trio._conversion.hints import union_members
 from barnacle_trio._errors import ConfigurationError
 from .signature import Signature
 
@@ -33,12 +34,14 @@ def check_batchable(signature: Signature) -> None:
         )
 
 
-def warn_of_scalar_parameters(name: str, parameters: Iterable[inspect.Parameter]) -> None:
+def warn_of_scalar_parameters(
+    name: str, implementation: Callable[..., Any], parameters: Iterable[inspect.Parameter]
+) -> None:
     """Log a warning if a batch implementation has parameters that look like single values.
 
     Each parameter gets a list, so an annotation such as ``int`` is probably a mistake.
     """
-    if names := [parameter.name for parameter in parameters if _is_scalar(parameter)]:
+    if names := [p.name for p in parameters if _is_scalar(p, implementation)]:
         logger.warning(
             "with batch=, the implementation of %s() gets a list for each parameter, but seems to "
             "expect a single value for: %s. For example, [False] would count as true. Remove the "
@@ -48,11 +51,14 @@ def warn_of_scalar_parameters(name: str, parameters: Iterable[inspect.Parameter]
         )
 
 
-def _is_scalar(parameter: inspect.Parameter) -> bool:
-    # The annotations of an implementation need not be valid at run time, so their text decides.
-    words = set(re.findall(r"\w+", name_of(parameter.annotation))) - {"None", "Optional"}
-    is_annotated = bool(words) and words <= {cls.__name__ for cls in _SCALARS}
-    return is_annotated or isinstance(parameter.default, _SCALARS)
+def _is_scalar(parameter: inspect.Parameter, implementation: Callable[..., Any]) -> bool:
+    if isinstance(parameter.default, _SCALARS):
+        return True
+    try:
+        members = union_members(namespace_of(implementation).evaluate(parameter.annotation))
+    except Exception:  # The annotations of an implementation need not be valid at run time.
+        return False
+    return all(member in (*_SCALARS, NoneType) for member in members)
 
 
 def call_with_lists(function: Callable[..., Any], calls: Sequence[Arguments]) -> Any:

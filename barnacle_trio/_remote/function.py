@@ -274,7 +274,7 @@ class RemoteFunction(Generic[P, Result_co]):
         parameters = _check_implementation(self._definition, implementation)
         # A wrapper of the declared function shows that function's parameters instead of its own.
         if serving.batch is not None and inspect.unwrap(implementation) is not inspect.unwrap(self):
-            warn_of_scalar_parameters(self._definition.label, parameters)
+            warn_of_scalar_parameters(self._definition.label, implementation, parameters)
         return type(self)(self._definition, implementation, self._options, serving)
 
 
@@ -310,12 +310,29 @@ def definition_of(function: object, method: str) -> Definition:
 
     ``method`` is the name of the method that the user called, for the error message.
     """
-    if not isinstance(function, RemoteFunction):
-        raise ConfigurationError(
-            f"{method}() expects a function that is decorated with @remote, "
-            f"got {safe_repr(function)}"
-        )
-    return function._definition
+    if isinstance(function, RemoteFunction):
+        return function._definition
+
+    if hidden := hidden_definition(function):
+        raise ConfigurationError(f"{method}() cannot be used, because {wrong_order(hidden)}")
+    raise ConfigurationError(
+        f"{method}() expects a function that is decorated with @remote, got {safe_repr(function)}"
+    )
+
+
+def hidden_definition(function: object) -> Definition | None:
+    """Return the `Definition` that a decorator above ``@remote`` has hidden, if there is one."""
+    try:
+        # `functools.wraps` copies the attribute. Unlike `getattr`, this wakes up no lazy proxy.
+        definition = inspect.getattr_static(function, "_definition")
+    except Exception:
+        return None
+    return definition if type(definition) is Definition else None
+
+
+def wrong_order(hidden: Definition) -> str:
+    """Return the cause and the remedy for a result of `hidden_definition`."""
+    return f"{hidden.label}() has a decorator above @remote: put that decorator below @remote"
 
 
 def options_of(function: RemoteFunction[..., Any]) -> CallOptions:

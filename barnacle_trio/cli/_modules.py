@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,11 +14,20 @@ from typing import Any, TypeAlias
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._errors import leaf_exceptions
 from barnacle_trio._formatting import shorten
-from barnacle_trio._remote.function import definition_of, is_wrapper, serve_options_of
+from barnacle_trio._remote.function import (
+    Definition,
+    definition_of,
+    hidden_definition,
+    is_wrapper,
+    serve_options_of,
+    wrong_order,
+)
 from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, package_of
 from barnacle_trio._util.user_code import Contained
 from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from ._console import CommandError
+
+logger = logging.getLogger("barnacle_trio.cli")
 
 Function: TypeAlias = RemoteFunction[..., Any]
 
@@ -41,14 +51,20 @@ def load_functions(targets: Iterable[str], *, may_be_empty: str = "") -> list[Fu
     Each module must have some, except the one that is named ``may_be_empty``.
     """
     by_name: dict[str, list[Function]] = {}
+    hidden: dict[str, Definition] = {}
     for target in targets:
         module_name, _, attribute = target.partition(":")
         module = import_user_module(module_name)
         functions = [_get_function(module, attribute)] if attribute else _own_functions(module)
         if not functions and module_name != may_be_empty:
             raise _no_functions_error(module)
+        if not attribute:
+            hidden |= _hidden_functions(module)
         for function in functions:
             by_name.setdefault(function.name, []).append(function)
+
+    for name in sorted(hidden.keys() - by_name.keys()):
+        logger.warning("a function is not served, because %s", wrong_order(hidden[name]))
     return [_choose(copies) for _name, copies in sorted(by_name.items())]
 
 
@@ -110,9 +126,17 @@ def _module_functions(module: ModuleType) -> dict[str, Function]:
     return functions
 
 
+def _hidden_functions(module: ModuleType) -> dict[str, Definition]:
+    """Return the module's own functions that a decorator may have hidden, by their names."""
+    definitions = filter(None, map(hidden_definition, tuple(vars(module).values())))
+    return {d.name: d for d in definitions if d.function.__module__ == module.__name__}
+
+
 def _get_function(module: ModuleType, attribute: str) -> Function:
     functions = _module_functions(module)
     if attribute not in functions:
+        if hidden := hidden_definition(vars(module).get(attribute)):
+            raise ConfigurationError(wrong_order(hidden))
         raise ConfigurationError(
             f"{module.__name__}, {_origin(module)}, has no function {attribute} that is decorated "
             f"with @remote (it has: {', '.join(functions) or 'none'})"
@@ -135,6 +159,8 @@ def _no_functions_error(module: ModuleType) -> ConfigurationError:
 
     if own_file.exists() and str(own_file) != getattr(module, "__file__", None):
         advice = f"rename {own_file}, which is hidden by another module of that name"
+    elif hidden := _hidden_functions(module):
+        advice = "; ".join(map(wrong_order, hidden.values()))
     elif imported is not None:
         advice = f"to serve one that it imports, name it, as in {name}:{imported}"
     elif hasattr(module, "__path__"):

@@ -167,6 +167,9 @@ def test_plain_tuple_has_a_result_for_each_call():
     assert scale.implement(lambda values, factor: tuple(values), batch=2)(7) == 7
 
 
+Factor = int | None
+
+
 def test_warning_for_a_parameter_that_expects_one_value(caplog):
     def annotated(values: "list[int] | int", *, factor: "int | None", unused: bool = False): ...
 
@@ -176,6 +179,13 @@ def test_warning_for_a_parameter_that_expects_one_value(caplog):
     scale.implement(annotated, batch=2)
     scale.implement(lambda values, factor=2: values, batch=2)
     assert ["a single value for: factor." in message for message in caplog.messages] == [True, True]
+
+
+def test_warning_for_one_value_resolves_each_annotation(caplog):
+    def annotated(values: "OnlyForTypeCheckers", factor: "Factor"): ...  # noqa: F821
+
+    remote(lambda values, factor: 0, name="scale").implement(annotated, batch=2)
+    assert "a single value for: factor." in caplog.text
 
 
 async def test_wrong_result_of_a_batch_of_one_is_not_a_listed_exception():
