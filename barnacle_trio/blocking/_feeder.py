@@ -90,17 +90,24 @@ class _ArgumentReader:
 
 
 class _UnconvertedJob(Job[Any]):
-    """A finished call whose result has not been converted to a Python value yet.
+    """A finished call whose result has not been converted to a Python value yet."""
 
-    ``result()`` returns the real `Job`, so that the conversion runs in the caller's thread.
-    """
+    # Up to 1,000 of these wait. A `partial` for each would keep the garbage collector busy.
+    __slots__ = ("_feeder", "_job")
 
-    __slots__ = ()
+    def __init__(self, feeder: CallFeeder, job: PendingJob, result: Job[Any]) -> None:
+        self._feeder = feeder
+        self._job = job
+        self._result = result
+
+    def convert(self) -> Job[Any]:
+        """End the call, and return the real `Job`. The caller's thread calls this."""
+        return CallFeeder._end_call(self._feeder, self._job, self._result)
 
 
 class _Jobs(ItemIterator[Job[Any]]):
     def _load(self, value: Job[Any]) -> Job[Any]:
-        return value.result() if type(value) is _UnconvertedJob else value
+        return value.convert() if type(value) is _UnconvertedJob else value
 
 
 class _ThreadFeeder(CallFeeder):
@@ -159,7 +166,7 @@ class _ThreadFeeder(CallFeeder):
 
     def _end_call(self, job: PendingJob, result: Job) -> Job:
         self._calls[job].finished_at = time_ns()
-        return _UnconvertedJob(None, partial(super()._end_call, job, result))
+        return _UnconvertedJob(self, job, result)
 
     async def _next_entry(self) -> tuple[Any, Outcome[Call]] | Exception | None:
         while True:
