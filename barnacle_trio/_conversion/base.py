@@ -69,6 +69,7 @@ class Resolver(Protocol):
 
     style: Style
     is_strict: bool  # See `api.converter_for`.
+    position: str | None  # Likewise.
 
     def resolve(self, annotation: Any) -> Conversion:
         """Return the conversion for an annotation.

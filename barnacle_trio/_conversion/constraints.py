@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -42,6 +44,15 @@ _UNCHECKABLE = {
 _ONLY_FORMATS = {"Discriminator", "EncodedBytes", "EncodedStr", "InstanceOf", "Json", "Tag"}
 _ONLY_FORMATS |= {"PlainSerializer", "SerializeAsAny", "WrapSerializer"}
 
+# Pydantic keeps only the last constraint of each of these kinds. Each function takes the last value
+# and an earlier one, and returns whether the last is at least as strict.
+_IS_AS_STRICT: dict[str, Callable[[Any, Any], bool]] = {
+    **dict.fromkeys(["gt", "ge", "min_length"], operator.ge),
+    **dict.fromkeys(["lt", "le", "max_length", "max_digits", "decimal_places"], operator.le),
+    "multiple_of": lambda last, earlier: last % earlier == 0,
+    "pattern": operator.eq,
+}
+
 # Pydantic checks other values as `Any`, so that it does not validate their contents again.
 _SCALARS = (str, bytes, int, float, Decimal, UUID, date, time, datetime, timedelta)
 
@@ -51,10 +62,7 @@ def with_constraints(conversion: Conversion, annotation: Any, resolver: Resolver
     members = alternatives(annotation)
     if any(member is Any and not metadata for member, metadata in members):
         return conversion
-    validators = [
-        list(_validators(member, metadata, is_strict=resolver.is_strict))
-        for member, metadata in members
-    ]
+    validators = [list(_validators(member, metadata, resolver)) for member, metadata in members]
     if not any(validators):
         return conversion
 
@@ -219,7 +227,7 @@ def _is_checkable(member: Any, item: Any) -> bool:
     return False
 
 
-def _validators(member: Any, metadata: Sequence[Any], *, is_strict: bool) -> Iterator[Convert]:
+def _validators(member: Any, metadata: Sequence[Any], resolver: Resolver) -> Iterator[Convert]:
     """Yield the functions that check the constraints in ``Annotated[member, *metadata]``.
 
     Each function returns the validated value, or raises pydantic's `ValidationError`.
@@ -227,13 +235,15 @@ def _validators(member: Any, metadata: Sequence[Any], *, is_strict: bool) -> Ite
     constraints = [item for item in _flatten(metadata) if _is_checkable(member, item)]
     for is_user_code, group in groupby(constraints, lambda c: bool(_class_names(c) & _USER_CODE)):
         if is_user_code:
-            validators = [_user_validator(member, item, is_strict=is_strict) for item in group]
+            validators = [_user_validator(member, c, is_strict=resolver.is_strict) for c in group]
         else:
-            validators = [_built_in_validator(member, list(group))]
+            validators = [_built_in_validator(member, list(group), resolver.position)]
         yield from filter(None, validators)
 
 
-def _built_in_validator(member: Any, constraints: list[Any]) -> Convert | None:
+def _built_in_validator(
+    member: Any, constraints: list[Any], position: str | None
+) -> Convert | None:
     """Return one function that checks several built-in constraints, or None if none is usable.
 
     They are checked together because they interact: for example, pydantic strips a string before it
@@ -244,6 +254,9 @@ def _built_in_validator(member: Any, constraints: list[Any]) -> Convert | None:
     if not usable:
         return None
     together = usable[0][1] if len(usable) == 1 else _adapter(member, *(i for i, _ in usable))
+    if together is not None:
+        for _item, own in usable[:-1]:
+            _warn_if_replaced(own.core_schema, together.core_schema, position or name_of(member))
     from pydantic import ValidationError
 
     def apply(value: Any, step: tuple[Any, Any]) -> Any:
@@ -265,6 +278,18 @@ def _built_in_validator(member: Any, constraints: list[Any]) -> Convert | None:
             return reduce(apply, usable, value)
 
     return validate
+
+
+def _warn_if_replaced(own: dict[str, Any], combined: dict[str, Any], position: str) -> None:
+    """Log a warning if the combined core schema accepts values that a constraint's own refuses."""
+    for kind in _IS_AS_STRICT.keys() & own.keys() & combined.keys():
+        with suppress(TypeError, ArithmeticError):  # For example, a naive and an aware datetime.
+            if not _IS_AS_STRICT[kind](combined[kind], own[kind]):
+                _warn_once(
+                    f"{kind}={own[kind]!r} of {position}",
+                    f"the later {kind}={combined[kind]!r} replaces it, as in pydantic",
+                    "Write one constraint that says what you need",
+                )
 
 
 def _user_validator(member: Any, constraint: Any, *, is_strict: bool) -> Convert | None:

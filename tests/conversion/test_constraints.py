@@ -199,6 +199,24 @@ def test_verdict_is_that_of_validate_call(caplog):
             verdicts.append(is_accepted(from_term, to_term(value, plain), annotation))
             assert verdicts[-1] == is_accepted(validate, value), (annotation, value)
     assert 0.25 < sum(verdicts) / len(verdicts) < 0.75
+    assert all("replaces it" in message for message in caplog.messages)
+
+
+Slug = Annotated[str, Field(pattern="^[a-z-]+$")]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "refused"),
+    [
+        (Annotated[Slug, Field(pattern="^[a-z-]+$")], "../"),
+        (Annotated[Slug, AfterValidator(str.strip), Field(pattern="^shop-")], "shop-../"),
+        (Annotated[str, Len(1, 50), Len(2, 3)], "long"),
+        (Annotated[PositiveInt, Gt(7)], -1),
+        (Annotated[int, MultipleOf(3), MultipleOf(6)], 2),
+    ],
+)
+def test_repeated_constraint_that_loses_nothing_gets_no_warning(annotation, refused, caplog):
+    assert not is_accepted(to_term, refused, annotation)
     assert not caplog.messages
 
 
