@@ -178,11 +178,12 @@ class Signature:
         return next(iter(typing.get_args(annotation)), Any)
 
     def _slot(self, position: str, annotation: Any, *, is_result: bool = False) -> _Slot:
+        label = f"{self.name}(): {position}"
         try:
-            caller = converter_for(annotation, self._style)
-            worker = converter_for(annotation, self._style, is_strict=True)
+            caller = converter_for(annotation, self._style, position=label)
+            worker = converter_for(annotation, self._style, is_strict=True, position=label)
         except ConfigurationError as error:
-            raise ConfigurationError(f"{self.name}(): {position}: {error}") from None
+            raise ConfigurationError(f"{label}: {error}") from None
         sender, receiver = (worker, caller) if is_result else (caller, worker)
         return _Slot(position, annotation, sender.dump, receiver.load)
 

@@ -35,7 +35,7 @@ from pydantic import (
     StringConstraints,
 )
 
-from barnacle_trio import from_term, to_term
+from barnacle_trio import from_term, remote, to_term
 from barnacle_trio._conversion import constraints
 from barnacle_trio._conversion.constraints import _warn_once
 from tests.conversion.values import (
@@ -46,6 +46,7 @@ from tests.conversion.values import (
     load_error,
     round_trip,
 )
+from tests.remote.shop import open_cluster
 
 NAIVE = datetime.combine(date(2026, 1, 2), time())
 
@@ -203,6 +204,28 @@ def test_verdict_is_that_of_validate_call(caplog):
 
 
 Slug = Annotated[str, Field(pattern="^[a-z-]+$")]
+ShopSlug = Annotated[Slug, Field(pattern="^shop-")]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "dropped"),
+    [
+        (ShopSlug, "shop-../", "pattern='^[a-z-]+$'"),
+        (list[ShopSlug | None], ["shop-../"], "pattern='^[a-z-]+$'"),
+        (TypedDict("Shop", {"name": ShopSlug}), {"name": "shop-../"}, "pattern='^[a-z-]+$'"),
+        (Annotated[str, Len(1, 2), Len(1, 50)], "long", "max_length=2"),
+        (Annotated[PositiveInt, Gt(-7)], -1, "gt=0"),
+        (Annotated[int, MultipleOf(4), MultipleOf(6)], 6, "multiple_of=4"),
+    ],
+)
+async def test_replaced_constraint_gets_one_warning(annotation, value, dropped, caplog):
+    @remote
+    async def check(item: annotation) -> None: ...
+
+    async with open_cluster(check) as (caller, _):
+        await caller.run(check, value)
+    (message,) = caplog.messages
+    assert f"{dropped} of check(): item is skipped" in message
 
 
 @pytest.mark.parametrize(

@@ -208,9 +208,9 @@ async def test_frequent_bug_is_counted_and_hides_no_other(records, autojump_cloc
         await fail("bad", "1")
 
     *frequent, new, count, later = records
-    assert [record.exc_info[1].pos for record in frequent] == [0] * MAX_ERRORS_PER_INTERVAL
+    assert [record.exc_info[1].pos for record in frequent] == [0] * (MAX_ERRORS_PER_INTERVAL + 1)
     assert (new.exc_info[1].pos, later.exc_info[1].pos) == (2, 0)
-    assert re.search(r"load.* 5 more .*JSONDecodeError", count.getMessage())
+    assert re.search(r"load.* 4 more .*JSONDecodeError", count.getMessage())
 
 
 async def test_generator_reports_the_error_of_its_nested_call(records):
