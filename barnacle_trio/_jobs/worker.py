@@ -257,7 +257,7 @@ class JobWorker:
     async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
         """Serve until the process ends. Then cancel the running jobs, and wait for them."""
         with self._work.counted(self._unfinished):
-            self._work.drain_callbacks.append(self._step)
+            self._work.drain_callbacks[self._step] = None
             try:
                 await trio.lowlevel.checkpoint()
                 self._join(groups)
@@ -267,7 +267,7 @@ class JobWorker:
                 self._stop(Atom("normal") if isinstance(error, NodeLeft) else exit_reason(error))
                 raise
             finally:
-                self._work.drain_callbacks.remove(self._step)
+                del self._work.drain_callbacks[self._step]
                 while self._turns:
                     with trio.CancelScope(shield=True):
                         await self._turn_waiters.park()

@@ -40,7 +40,7 @@ class FunctionServer:
         self._host = host
         self._caller = caller
         self._names: set[str] = set()
-        host.processes.work.drain_callbacks.append(self._announce_if_draining)
+        host.processes.work.drain_callbacks[self._announce_if_draining] = None
 
     def _announce_if_draining(self) -> None:
         if self._names and self._host.processes.work.drain_started.is_set():

@@ -20,7 +20,7 @@ class ActiveCalls:
         self._progress: trio.Event | None = None  # Exists only while `wait_done` runs.
         self.refusing = False  # Whether new calls from peers are refused.
         self.drain_started = trio.Event()  # Once set, long-running work goes to other nodes.
-        self.drain_callbacks: list[Callable[[], object]] = []  # Called by `start_drain`.
+        self.drain_callbacks: dict[Callable[[], object], None] = {}  # Called by `start_drain`.
 
     def __len__(self) -> int:
         return sum(counter() for counter in self._counters)
