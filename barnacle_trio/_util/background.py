@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
@@ -11,12 +10,12 @@ import trio
 from barnacle_trio._errors import leaf_exceptions
 from .user_code import log_cleanup_error
 from .workarounds.interrupts import find_interrupt
+from .workarounds.spawning import is_importing_main
 
 
 def require_trio() -> None:
     """Raise `RuntimeError` outside a Trio task, or while a worker process imports ``__main__``."""
-    process = sys.modules.get("multiprocessing.process")
-    if process is not None and getattr(process.current_process(), "_inheriting", False):
+    if is_importing_main():
         # A worker process imports the main script to find the function that it should run.
         raise RuntimeError(
             "a worker process imported the main script, which started the program again: put "

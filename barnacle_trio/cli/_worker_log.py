@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-import logging.config
-from collections.abc import Callable, Iterator
-from functools import wraps
+from collections.abc import Iterator
 from logging.handlers import QueueHandler
-from typing import Any
 
 from barnacle_trio._errors import printable
+from barnacle_trio._util.workarounds.logging_config import (
+    keep_loggers_enabled,
+    remove_before_basic_config,
+)
 
 _LIBRARY = "barnacle_trio"
 
@@ -25,18 +26,10 @@ class WorkerLog:
         )
         self._handler.addFilter(self._is_not_printed_elsewhere)
 
-        # `basicConfig` does nothing if the root logger has a handler, so ours has to give way.
         # `logging.lastResort` would not do: it misses the libraries that have a `NullHandler`.
-        original = logging.basicConfig
-
-        @wraps(original)
-        def basic_config(**options: Any) -> None:
-            logging.root.removeHandler(self._handler)
-            original(**options)
-
-        logging.basicConfig = basic_config
-        logging.config.dictConfig = _sparing_our_loggers(logging.config.dictConfig)
-        logging.config.fileConfig = _sparing_our_loggers(logging.config.fileConfig)
+        remove_before_basic_config(self._handler)
+        # Our loggers exist only because this command was imported before the user's code.
+        keep_loggers_enabled(_LIBRARY)
 
     def configure(self) -> None:
         """Complete what the user's code has configured so far."""
@@ -59,28 +52,6 @@ class WorkerLog:
             handler is not self._handler and _prints(handler, record)
             for handler in _handlers_of(logging.getLogger(record.name))
         )
-
-
-def _sparing_our_loggers(configure: Callable[..., None]) -> Callable[..., None]:
-    """Exempt the library from ``disable_existing_loggers``, which is on by default.
-
-    Its loggers exist only because this command was imported before the user's code.
-    """
-
-    @wraps(configure)
-    def wrapper(*args: Any, **options: Any) -> None:
-        enabled = [
-            logger
-            for name, logger in logging.root.manager.loggerDict.copy().items()
-            if name.partition(".")[0] == _LIBRARY
-            and isinstance(logger, logging.Logger)
-            and not logger.disabled
-        ]
-        configure(*args, **options)
-        for logger in enabled:
-            logger.disabled = False
-
-    return wrapper
 
 
 def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:

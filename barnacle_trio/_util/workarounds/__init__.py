@@ -1,5 +1,31 @@
-"""Code that recognizes the error messages, stack frames or clocks of other libraries.
+"""Code that relies on the private names, error messages, frames or bytecode of other libraries.
 
-No public API offers this information, so a new release of Trio or Python can break these modules.
-Add no more of them.
+No public API offers what these modules need. Add no more of them: where a guess is wrong, the
+manual says what to write instead.
+
+A new release of Python or Trio can break them, often silently. Check each row against the release,
+and run its tests, including the slow ones.
+
+=================  ==============================================  ==============================
+module             relies on                                       tests
+=================  ==============================================  ==============================
+asyncio_advice     error messages and module names of asyncio,     aio/test_aio.py
+                   Trio, AnyIO and aiohttp
+asyncio_runner     the form of `asyncio.Runner`'s SIGINT handler   aio/test_aio.py
+django_advice      the module of Django's ``AppRegistryNotReady``  cli/test_serve_django.py
+frames             the frames of `trio.from_thread`, of futures    execution/test_threads.py,
+                   and of asyncio's loop                           aio/test_aio.py
+interrupts         the frame in which Trio raises Ctrl-C           node/test_interrupt.py
+logging_config     ``loggerDict``, and replacing ``basicConfig``,  cli/test_serve.py
+                   ``dictConfig`` and ``fileConfig``
+loop_fallback      the errors that Trio, sniffio, AnyIO and        execution/
+                   asyncio raise in a thread without a loop        test_event_loop_fallback.py
+loop_starters      the bytecode for names, attributes and imports  remote/test_decorators.py
+mock_clock         changing a `MockClock` while it runs            testing/test_mock_clock.py
+spawning           ``_inheriting`` of a `multiprocessing` process  execution/test_process_pool.py
+trio_internals     ``_cancel_status`` and ``_pending_excs``        execution/test_leaked_scopes.py
+=================  ==============================================  ==============================
+
+Two more are in `_conversion`, with tests in conversion/: `hints.qualifier_of` reads the ``_name``
+of a typing form, and `record_classes` recognizes generated methods by their file name.
 """
