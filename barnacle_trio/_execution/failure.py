@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import linecache
 import traceback
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -36,6 +36,9 @@ _NOTE = Atom("note")
 _OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._remote.", "barnacle_trio._util.")
 _FAILURE_ATTRIBUTE = "_barnacle_failure"  # Set by `Failure.attach_to`.
 _CONTEXT_ATTRIBUTE = "_barnacle_context"  # Set by `attach_context`.
+
+# True while the exception of a call that has ended is logged.
+is_logging_failure = ContextVar("is logging failure", default=False)
 
 
 class Frame(NamedTuple):
@@ -250,7 +253,9 @@ def remote_error(
 
     if failure.frames or failure.cause or failure.members:
         error.traceback = failure.format()
-        error.add_note(f"\nOn the remote node:\n{error.traceback}")
+        # Sentry shows `message` and the notes instead of `str(error)`, and may cut off the end.
+        origin = f"{failure.type_name or 'The error'} was raised on {error.node or 'another node'}"
+        error.add_note(f"\n{printable(origin)}:\n{error.traceback}")
     if failure.note:
         error.add_note(printable(failure.note))
     return error
@@ -266,14 +271,19 @@ def attach_context(error: BaseException, context: Context) -> None:
     """Store a call's `contextvars` context on its exception, unless one is already stored.
 
     The exception is later logged in that context, so that log filters see values such as a request
-    id.
+    id. A field of `Failure` would come too late: when an executor catches the exception, the call's
+    span and Sentry scope have been left.
     """
     vars(error).setdefault(_CONTEXT_ATTRIBUTE, context)
 
 
 def take_context(error: BaseException, default: Context) -> Context:
-    """Remove and return the context that `attach_context` stored on ``error``, or ``default``."""
-    context: Context = vars(error).pop(_CONTEXT_ATTRIBUTE, default)
+    """Return a context in which to log ``error``, and remove the one that `attach_context` stored.
+
+    It is a copy of the stored context, or else of ``default``, with `is_logging_failure` set.
+    """
+    context: Context = vars(error).pop(_CONTEXT_ATTRIBUTE, default).copy()
+    context.run(is_logging_failure.set, True)
     return context
 
 

@@ -18,6 +18,7 @@ from barnacle_trio._errors import NodeCrashed
 from barnacle_trio._platform.sockets import UNIX_FAMILY
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.propagation import set_values
+from barnacle_trio._util.sentry import fork_sentry_scope
 from . import worker_main
 from .worker_main import LogAddress
 
@@ -167,7 +168,10 @@ def _handle_record(pickled: bytearray) -> str | None:
 
         target = logging.getLogger(record.name)
         if target.isEnabledFor(record.levelno):
-            context = copy_context()
+            with suppress(Exception):  # Most records have none, and then keep their text.
+                record.msg = pickle.loads(vars(record).pop(worker_main.DICT_ATTRIBUTE))  # noqa: S301
+            with fork_sentry_scope():  # The record must not become a breadcrumb of other calls.
+                context = copy_context()
             context.run(set_values, vars(record).pop(worker_main.VALUES_ATTRIBUTE))
             context.run(target.handle, record)
     except Exception as error:  # A filter has failed, or an object in ``extra``.

@@ -17,6 +17,7 @@ import trio
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
+from barnacle_trio._util.sentry import fork_sentry_scope
 from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from barnacle_trio.etf import Limits
 from .batches import Arguments, call_with_lists, split_results
@@ -134,11 +135,11 @@ def _is_placeholder(error: Exception, function: Callable[..., Any]) -> bool:
 class _Call:
     """The worker's state for one call or stream.
 
-    Inside a ``with`` block, the call's tracing span and propagated context variables are current.
-    An exception that leaves the block ends the span, and goes through `Invoker.translate`.
+    Inside a ``with`` block, the call's tracing span, Sentry scope and propagated context variables
+    are current. An exception that leaves it ends the span, and goes through `Invoker.translate`.
     """
 
-    __slots__ = ("_conversion_failed", "_invoker", "_request", "_token", "span")
+    __slots__ = ("_conversion_failed", "_invoker", "_request", "_sentry_scope", "_token", "span")
 
     def __init__(self, invoker: Invoker, request: Any) -> None:
         self._invoker = invoker
@@ -172,15 +173,17 @@ class _Call:
     def __enter__(self) -> Self:
         apply_context([self._request])
         self._token = activate_span(self.span)
+        self._sentry_scope = fork_sentry_scope()
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            attach_context(error, copy_context())
+        self._sentry_scope.__exit__(None, None, None)
+        deactivate_span(self._token)
         if error is None:
-            deactivate_span(self._token)
             return
 
-        attach_context(error, copy_context())
-        deactivate_span(self._token)
         end_span(self.span, error)
         # A `ConversionError` is a `ValueError`, but must not pass for one that the function raised.
         if not self._conversion_failed:
@@ -297,11 +300,13 @@ class _Batch:
     def __enter__(self) -> Self:
         apply_context(self._requests)
         self._token = activate_span(next(iter(self._unfinished.values()), None))
+        self._sentry_scope = fork_sentry_scope()
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
         if error is not None:
             self._end_all(self._invoker.translate(error), error)
+        self._sentry_scope.__exit__(None, None, None)
         deactivate_span(self._token)
         return isinstance(error, Exception)
 

@@ -5,6 +5,7 @@ import logging
 import re
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import anyio
 import pytest
@@ -75,13 +76,14 @@ def sentry_events():
     client = sentry_sdk.Client(
         dsn="http://key@127.0.0.1/1",  # Nothing is sent there.
         transport=MemoryTransport(),
-        integrations=[LoggingIntegration(event_level=logging.ERROR)],
+        integrations=[LoggingIntegration(level=logging.INFO, event_level=logging.ERROR)],
         default_integrations=False,
         auto_enabling_integrations=False,
         release="test",
     )
     sentry_sdk.get_global_scope().set_client(client)
-    yield events
+    with sentry_sdk.isolation_scope():  # A program has one from its import of Sentry.
+        yield events
     sentry_sdk.get_global_scope().set_client(None)
     client.close()
 
@@ -134,6 +136,75 @@ def test_bug_is_reported_in_the_context_of_its_call(shape, place, records, sentr
         [exception] = event["exception"]["values"]
         assert exception["type"] == "ZeroDivisionError"
         assert exception["stacktrace"]["frames"][-1]["function"] == "divide"
+
+
+def call_data(event):
+    """Return the user, the tags and the program's breadcrumbs of a Sentry event."""
+    crumbs = event.get("breadcrumbs", {}).get("values", [])
+    messages = [crumb["message"] for crumb in crumbs if crumb["category"] == "shop"]
+    return event.get("user"), list(event.get("tags", {})), messages
+
+
+@pytest.mark.parametrize("shape", ["call", "batch", "stream"])
+@pytest.mark.parametrize("place", PLACES)
+def test_sentry_event_has_no_data_of_other_calls(shape, place, sentry_events):
+    function = {
+        "call": implement(quotient, "charge", place),
+        "batch": implement(quotient, "charge_all", place, batch=4),
+        "stream": implement(quotients, "charges", place),
+    }[shape]
+
+    async def main():
+        async with open_worker(function) as node:
+            call = partial(read, node) if shape == "stream" else node.run
+            await call(function, 1)
+            for number in (2, 0):
+                with pytest.raises(RemoteError):
+                    await call(function, number)
+
+    anyio.run(main, backend="asyncio" if place == "asyncio" else "trio")
+
+    nothing = (None, [], [])
+    own = nothing if place == "process" else ({"id": 2}, ["tag2"], ["charging 2"])
+    assert list(map(call_data, sentry_events)) == [own, nothing]
+
+
+async def test_concurrent_calls_keep_their_sentry_users(sentry_events, autojump_clock):
+    import sentry_sdk
+
+    @remote
+    async def pay(user: str, seconds: int) -> None:
+        sentry_sdk.set_user({"id": user})
+        await trio.sleep(seconds)
+        raise ValueError(user)
+
+    async def call(*arguments):
+        with pytest.raises(RemoteError):
+            await caller.run(pay, *arguments)
+
+    with sentry_sdk.isolation_scope():
+        sentry_sdk.set_tag("region", "north")
+        async with open_cluster(pay) as (caller, _), trio.open_nursery() as nursery:
+            nursery.start_soon(call, "ann", 3)
+            await trio.sleep(1)
+            await call("bob", 1)
+
+    assert list(map(call_data, sentry_events)) == [
+        ({"id": "bob"}, ["region"], []),
+        ({"id": "ann"}, ["region"], []),
+    ]
+
+
+async def test_sentry_event_of_a_caller_names_the_type_and_the_worker(sentry_events):
+    import sentry_sdk
+
+    async with open_cluster(load) as (caller, worker):
+        with pytest.raises(RemoteError) as raised:
+            await caller.run(load, "bad", "1")
+    sentry_sdk.capture_exception(raised.value)
+
+    [exception] = sentry_events[-1]["exception"]["values"]
+    assert f"JSONDecodeError was raised on {worker.name}" in exception["value"]
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -252,3 +323,20 @@ async def test_output_of_a_worker_process_is_immediate_and_has_context(records, 
         await until(lambda: len(records) == 3)
 
     assert [record.request_id for record in records] == ["-", "first", "second"]
+
+
+@pytest.mark.slow
+async def test_structlog_formats_the_record_of_a_worker_process(records):
+    structlog = pytest.importorskip(
+        "structlog", reason="it needs structlog (pip install structlog)"
+    )
+    log_fields = remote(buggy.log_fields, in_process=True)
+
+    async with open_cluster(log_fields) as (caller, _):
+        await caller.run(log_fields)
+        await until(lambda: records)
+
+    formatter = structlog.stdlib.ProcessorFormatter(structlog.processors.JSONRenderer())
+    fields = json.loads(formatter.format(records[0]))
+    assert (fields["event"], fields["order"]) == ("working", 7)
+    assert "lambda" in fields["unpicklable"]
