@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cache
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import trio
 
+from barnacle_trio._execution.failure import is_logging_failure
 from barnacle_trio._execution.process_pool import INITIALIZERS
 from barnacle_trio._util.environment import read_variable
 
 logger = logging.getLogger("barnacle_trio.cli")
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
+
+_this_thread = threading.local()
+_idle_caches: list[dict[str, Any]] = []  # The backends, by alias, of calls that have ended.
 
 
 def set_up() -> None:
@@ -42,19 +47,78 @@ def prepare_processes() -> None:
         INITIALIZERS.append(django.setup)
 
 
+def is_muted(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    """Return whether a handler is off without ``DEBUG``, as Django's default console handler is."""
+    require_debug: Any = getattr(sys.modules.get("django.utils.log"), "RequireDebugTrue", ())
+    return any(
+        isinstance(log_filter, require_debug) and not log_filter.filter(record)
+        for log_filter in handler.filters
+    )
+
+
 @contextmanager
 def fresh_connections() -> Iterator[None]:
-    """Treat this thread's database connections as Django does around a request."""
-    from django.db import close_old_connections, reset_queries
+    """Treat the connections to databases and caches as Django does around a request."""
+    from django.db import close_old_connections, connections, reset_queries
 
     if _has_settings():
         reset_queries()
         close_old_connections()
     try:
-        yield
+        with _borrow_caches():
+            yield
     finally:
         if _has_settings():
+            if not hasattr(_this_thread, "closer"):
+                _this_thread.closer = _ConnectionCloser()
+            _this_thread.closer.connections[:] = connections.all(initialized_only=True)
             close_old_connections()
+
+
+class _ConnectionCloser:
+    """Closes a thread's database connections when it ends, which frees its `threading.local`.
+
+    Idle threads end, unlike those of a WSGI server. Their connections are in reference cycles, and
+    would stay open until a full garbage collection.
+    """
+
+    def __init__(self) -> None:
+        self.connections: list[Any] = []
+        # A forked child runs this in another thread, where Django refuses to close them.
+        finalizer = weakref.finalize(self, _close_all, self.connections)
+        finalizer.atexit = False
+
+
+@contextmanager
+def _borrow_caches() -> Iterator[None]:
+    """Give a call cache backends that no other call is using, and keep them for a later one.
+
+    Django stores them in a context variable. So each call would create its own, or share those of
+    the import with other threads. They outlive threads, because a Redis backend cannot be closed.
+    """
+    from django.core.cache import caches
+
+    try:
+        backends = _idle_caches.pop()
+    except IndexError:
+        backends = {}
+
+    for alias in caches if _has_settings() else ():
+        with suppress(Exception):  # Only a function that uses a misconfigured cache should fail.
+            if alias not in backends:
+                backends[alias] = caches.create_connection(alias)
+            caches[alias] = backends[alias]
+    try:
+        yield
+    finally:
+        _close_all(backends.values())
+        _idle_caches.append(backends)
+
+
+def _close_all(connections: Iterable[Any]) -> None:
+    for connection in connections:
+        with suppress(Exception):
+            connection.close()
 
 
 def _has_settings() -> bool:
@@ -72,12 +136,23 @@ def report_use_in_loop() -> None:
     from django.db import connections
     from django.db.backends.signals import connection_created
 
-    def on_connection(**_details: object) -> None:
-        if trio.lowlevel.in_trio_task():
+    has_logged = False
+
+    def check() -> None:
+        nonlocal has_logged
+        if trio.lowlevel.in_trio_task() and not has_logged and not is_logging_failure.get():
+            has_logged = True  # First, because logging may run further queries.
             _log_use_in_loop()
 
+    def on_connection(connection: Any, **_details: object) -> None:
+        check()
+        # Sentry shows a failed call's local variables, and the repr of a model may run a query.
+        # If that connection stayed open, a function's later use of it would go unnoticed.
+        if trio.lowlevel.in_trio_task() and is_logging_failure.get():
+            trio.lowlevel.current_trio_token().run_sync_soon(_close_if_idle, connection)
+
     def on_query(execute: Callable[..., Any], *args: Any) -> Any:
-        on_connection()
+        check()
         return execute(*args)
 
     connection_created.connect(on_connection, weak=False)
@@ -86,7 +161,11 @@ def report_use_in_loop() -> None:
             connection.execute_wrappers.append(on_query)
 
 
-@cache
+def _close_if_idle(connection: Any) -> None:
+    if not connection.in_atomic_block:
+        _close_all([connection])
+
+
 def _log_use_in_loop() -> None:
     logger.error(
         "an async function uses Django's database connection in the event loop's thread. All async "

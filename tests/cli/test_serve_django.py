@@ -1,9 +1,12 @@
 """`barnacle serve` with real Django and a real PostgreSQL server."""
 
+import re
 import sys
 
 import pytest
+import trio
 
+from barnacle_trio import remote
 from tests.blocking.programs import require_modules
 from tests.support.cli_lab import barnacle, environ, output, serving
 from tests.support.pages import blocks
@@ -48,6 +51,65 @@ async def test_connection_is_closed_after_each_call(server):
         for function in FUNCTIONS:
             backend = int(await output("call", function))
             await until(is_closed, 5)  # An idle thread exits after 10 s, which would close it too.
+
+
+SLOTS = 4
+BURSTS = f"""
+import gc, threading
+from barnacle_trio import remote
+from django.core.cache import cache, caches
+from django.db import connection
+
+gc.disable()  # A full collection is rare in a large program, and would close leaked connections.
+cache.get("used-at-import")
+all_running = threading.Barrier({SLOTS})
+backends = []
+
+@remote(name="use_connections", max_concurrent={SLOTS})
+def use_connections() -> tuple[int, int]:
+    all_running.wait()
+    backends.append(caches["default"])
+    all_running.wait()
+    connection.ensure_connection()
+    return threading.get_native_id(), id(caches["default"])
+"""
+
+
+@remote(name="use_connections")
+def use_connections() -> tuple[int, int]:
+    """Return the ids of the call's thread and of its cache backend."""
+
+
+async def test_bursts_hold_no_more_connections_than_threads(server, caller, tmp_path):
+    async def burst():
+        async def call():
+            results.append(await caller.run(use_connections.options(node=worker.name)))
+
+        results = []
+        async with trio.open_nursery() as nursery:
+            for _ in range(SLOTS):
+                nursery.start_soon(call)
+        return map(set, zip(*results, strict=True))
+
+    async def connections():
+        query = "SELECT 1 FROM pg_stat_activity WHERE application_name = 'bursts'"
+        return len(await server.execute(query))
+
+    async def are_closed():
+        return await connections() == 0
+
+    (tmp_path / "shop.py").write_text(BURSTS)
+    await server.ensure_running()
+    env = environ(DJANGO_SETTINGS_MODULE=f"{SITE}.settings", CONN_MAX_AGE="600", PGAPPNAME="bursts")
+    async with serving("shop", env=env, cwd=tmp_path) as worker:
+        threads, backends = await burst()
+        assert await connections() == len(threads) == len(backends) == SLOTS
+
+        await until(are_closed, 60)  # Idle threads end after 10 s.
+        new_threads, new_backends = await burst()
+        assert await connections() == len(new_threads - threads) == SLOTS
+        assert new_backends == backends
+        assert worker.err == ""
 
 
 async def test_documented_decorator(server, tmp_path):
@@ -101,6 +163,66 @@ async def test_module_sets_django_up_and_uses_it_in_the_loop(server, tmp_path, a
         await output("call", "in_loop")
         await output("call", "in_loop")
         assert (await worker.end()).err.count("All async calls share that connection") == 1
+
+
+WITH_SENTRY = f"""{OWN_SETUP}
+import logging, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+
+def print_and_drop(event, hint):
+    print("event:", hint["log_record"].getMessage())
+
+sentry_sdk.init(
+    "http://key@127.0.0.1/1",
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    before_send=print_and_drop,
+)
+
+class Order:
+    def __repr__(self):  # Like that of a model which follows a foreign key.
+        connection.cursor().execute("SELECT 1")
+        return "order"
+
+@remote(name="ship")
+def ship() -> None:
+    order = Order()
+    raise ValueError("no address")
+
+@remote
+async def ship_in_loop() -> None:
+    order = Order()
+    repr(order)
+"""
+
+
+async def test_query_for_a_sentry_event_is_not_blamed_on_a_function(server, tmp_path):
+    require_modules("sentry_sdk")
+    (tmp_path / "shop.py").write_text(WITH_SENTRY)
+    await server.ensure_running()
+    async with serving("shop", env=environ(CONN_MAX_AGE="600"), cwd=tmp_path) as worker:
+        assert "no address" in (await barnacle("call", "ship")).err
+        assert "All async calls" not in worker.err
+        await output("call", "ship_in_loop")
+        result = await worker.end()
+    failure, use_in_loop = re.findall("event: (.*)", result.out)
+    assert "a call failed" in failure
+    assert "All async calls" in use_in_loop
+
+
+DJANGO_WARNING = f"""{OWN_SETUP}
+import logging
+
+@remote
+def warn() -> None:
+    logging.getLogger("django.db").warning("slow query")
+"""
+
+
+async def test_muted_console_handler_of_django_hides_no_warning(server, tmp_path):
+    (tmp_path / "shop.py").write_text(DJANGO_WARNING)
+    async with serving("shop", env=environ(CONN_MAX_AGE="0"), cwd=tmp_path) as worker:
+        await output("call", "warn")
+        assert (await worker.end()).err.count("slow query") == 1
 
 
 SQUARE = """
