@@ -17,8 +17,9 @@ import trio
 from .containers import BoundedDict
 from .workarounds.asyncio_advice import add_asyncio_advice
 
-# Pass this as ``extra`` when a log line duplicates an event, so that programs can filter it out.
-ALSO_AN_EVENT: Final = {"also_an_event": True}
+# Pass this as ``extra`` when a log line duplicates an event, so that the command can filter it out.
+# The underscore keeps the field out of JSON logs and Sentry's events.
+ALSO_AN_EVENT: Final = {"_also_an_event": True}
 
 MAX_KINDS = 100  # distinct warnings or crashes that one component keeps track of
 CRASH_INTERVAL = 600.0  # seconds between two tracebacks of the same crash

@@ -2,6 +2,7 @@
 
 import copy
 import json
+import logging
 import pickle  # noqa: TID251 - of our own bytes
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -212,6 +213,15 @@ async def test_log_record_fields(harness, caplog):
     assert record.levelname == "ERROR"
     assert "billing@h refuses this node: it has another cookie" in record.getMessage()
     assert "barnacle doctor billing@h" in record.getMessage()
+
+
+async def test_log_record_has_no_other_public_fields(harness, caplog):
+    harness.want("a@h")
+    harness.up("a@h")
+    harness.down("a@h", "silent")
+    standard = {"message", "asctime", *vars(logging.makeLogRecord({}))}
+    extra = vars(caplog.records[-1]).keys() - standard
+    assert [name for name in extra if not name.startswith(("barnacle.", "_"))] == []
 
 
 async def test_outage_duration_is_logged(harness, autojump_clock, caplog):
