@@ -9,7 +9,7 @@ and run its tests, including the slow ones.
 =================  ==============================================  ==============================
 module             relies on                                       tests
 =================  ==============================================  ==============================
-asyncio_advice     error messages and module names of asyncio,     aio/test_aio.py
+asyncio_advice     error messages and module names of asyncio,     aio/test_missing_wrapper.py
                    Trio, AnyIO and aiohttp
 asyncio_runner     the form of `asyncio.Runner`'s SIGINT handler   aio/test_aio.py
 django_advice      the module of Django's ``AppRegistryNotReady``  cli/test_serve_django.py
