@@ -111,8 +111,9 @@ def warn_about_new_handlers(expected: Handlers) -> None:
     for number, handler in stop_handlers().items():
         if callable(handler) and handler != expected.get(number):
             logger.warning(
-                "the program's handler for %s will not run, because the worker drains on that "
-                "signal. Put cleanup code after the `yield` of a --lifespan",
+                "the worker has replaced the program's handler for %s, because it drains on that "
+                "signal. Only a callback of asyncio's add_signal_handler still runs. Put cleanup "
+                "code after the `yield` of a --lifespan",
                 number.name,
             )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator
 from logging.handlers import QueueHandler
 
@@ -11,6 +12,7 @@ from barnacle_trio._util.workarounds.logging_config import (
     keep_loggers_enabled,
     remove_before_basic_config,
 )
+from . import _django as django
 
 _LIBRARY = "barnacle_trio"
 
@@ -24,7 +26,8 @@ class WorkerLog:
         self._handler.setFormatter(
             _EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
         )
-        self._handler.addFilter(self._is_not_printed_elsewhere)
+        self._handler.addFilter(self._should_print)
+        self._last_resort = logging.lastResort
 
         # `logging.lastResort` would not do: it misses the libraries that have a `NullHandler`.
         remove_before_basic_config(self._handler)
@@ -33,6 +36,8 @@ class WorkerLog:
 
     def configure(self) -> None:
         """Complete what the user's code has configured so far."""
+        if logging.lastResort is self._handler:
+            logging.lastResort = self._last_resort
         logging.root.removeHandler(self._handler)
         if not logging.root.handlers:
             logging.root.addHandler(self._handler)
@@ -41,17 +46,38 @@ class WorkerLog:
             level = logging.DEBUG if self._verbosity > 1 else logging.INFO
             logging.getLogger(_LIBRARY).setLevel(level)
 
+    def step_aside(self) -> None:
+        """Until the next `configure`, let the user's code find no handler of ours, as at import.
+
+        Records that no handler gets are still printed.
+        """
+        logging.root.removeHandler(self._handler)
+        self._last_resort = logging.lastResort
+        logging.lastResort = self._handler
+
     def ignore_being_alone(self) -> None:
         """Drop that warning. A single worker is normal, since hidden callers are not peers."""
         logging.getLogger(f"{_LIBRARY}.barnacle").addFilter(
             lambda record: getattr(record, "barnacle.event", None) != "alone"
         )
 
-    def _is_not_printed_elsewhere(self, record: logging.LogRecord) -> bool:
-        return not any(
-            handler is not self._handler and _prints(handler, record)
+    def _should_print(self, record: logging.LogRecord) -> bool:
+        handlers = [
+            handler
             for handler in _handlers_of(logging.getLogger(record.name))
-        )
+            if handler is not self._handler and not isinstance(handler, logging.NullHandler)
+        ]
+        consoles = filter(_is_console, handlers)
+        if record.name.partition(".")[0] == _LIBRARY:
+            return not any(
+                record.levelno >= console.level and console.filter(record) for console in consoles
+            )
+
+        # The level and the filters of the user's console handler say what they want to see.
+        if any(not django.is_muted(console, record) for console in consoles):
+            return False
+        is_handled = any(record.levelno >= handler.level for handler in handlers)
+        return record.levelno >= logging.WARNING or not is_handled
 
 
 def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
@@ -60,12 +86,11 @@ def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
         logger = logger.parent
 
 
-def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    """Return whether a handler prints a record, and does not just mail it or save it to a file."""
-    prints = isinstance(handler, logging.StreamHandler | QueueHandler)
-    if not prints or isinstance(handler, logging.FileHandler):
-        return False
-    return record.levelno >= handler.level and bool(handler.filter(record))
+def _is_console(handler: logging.Handler) -> bool:
+    """Return whether a handler prints records, and does not just mail them or save them."""
+    rich_handler = getattr(sys.modules.get("rich.logging"), "RichHandler", ())
+    prints = isinstance(handler, (logging.StreamHandler, QueueHandler, rich_handler))
+    return prints and not isinstance(handler, logging.FileHandler)
 
 
 class _EscapingFormatter(logging.Formatter):

@@ -3,6 +3,7 @@
 import asyncio
 import logging.config
 import signal
+import sys
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -104,6 +105,28 @@ async def configuring():
     logging.config.dictConfig({"version": 1})
     signal.signal(signal.SIGTERM, lambda *_: None)
     yield
+
+
+@asynccontextmanager
+async def with_signal_callback():
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print, "got SIGTERM")
+    yield
+
+
+@asynccontextmanager
+async def adding_a_handler():
+    app, database, library = map(logging.getLogger, ["app", "db", "lib"])
+    library.addHandler(logging.NullHandler())
+    database.setLevel("INFO")
+    database.info("connecting")
+    if not app.hasHandlers():
+        handler = logging.StreamHandler()
+        handler.addFilter(lambda record: sys.stderr.write("filtered\n"))
+        app.addHandler(handler)
+    app.warning("ready")
+    yield
+    app.warning("closing")
+    library.warning("slow")
 
 
 @asynccontextmanager

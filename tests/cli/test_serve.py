@@ -353,7 +353,6 @@ async def test_dict_config_does_not_silence_the_library(write_modules, tmp_path,
         ("log.addHandler(logging.StreamHandler())", "", ""),
         ("", "logging.basicConfig(format='mine: %(message)s')", "mine: "),
         ("log.addHandler(logging.NullHandler())", "logging.info('ignored')", r"\d.* shop: "),
-        ("h = logging.StreamHandler(); h.setLevel('ERROR'); log.addHandler(h)", "", r"\d.* shop: "),
         ("log.addHandler(logging.FileHandler('audit.log'))", "", r"\d.* shop: "),
     ],
 )
@@ -361,6 +360,27 @@ async def test_record_is_printed_once(write_modules, tmp_path, setup, call, pref
     log = await log_of(write_modules, tmp_path, setup, call)
     [line] = [line for line in log.splitlines() if "order placed" in line]
     assert re.fullmatch(f"{prefix}order placed", line)
+    assert "is leaving" in log
+
+
+@pytest.mark.parametrize(
+    ("handler", "change", "printed"),
+    [
+        ("logging.StreamHandler()", "setLevel('ERROR')", []),
+        ("logging.StreamHandler()", "addFilter(lambda record: False)", []),
+        ("RichHandler(console=Console(stderr=True))", "setLevel('INFO')", ["paid", "placed"]),
+        ("logging.FileHandler('audit.log')", "setLevel('INFO')", ["placed"]),
+        ("logging.FileHandler('audit.log')", "setLevel('ERROR')", ["paid", "placed"]),
+        ("logging.NullHandler()", "setLevel('INFO')", ["paid", "placed"]),
+    ],
+)
+async def test_handlers_decide_what_is_printed(write_modules, tmp_path, handler, change, printed):
+    setup = (
+        "from rich.console import Console; from rich.logging import RichHandler; "
+        f"handler = {handler}; handler.{change}; log.addHandler(handler); log.setLevel('INFO')"
+    )
+    log = await log_of(write_modules, tmp_path, setup, "log.info('order paid')")
+    assert re.findall(r"order (\w+)", log) == printed
     assert "is leaving" in log
 
 
@@ -555,14 +575,14 @@ async def test_forked_child_can_be_terminated(caller, loop):
         assert await caller.run(served.terminate_child.options(node=worker.name)) == -signal.SIGTERM
 
 
-async def test_warns_that_the_programs_handler_will_not_run(write_modules, tmp_path):
+async def test_warns_that_the_programs_handler_is_replaced(write_modules, tmp_path):
     write_modules(
         api=API, app="from api import *\nfrom signal import *\nsignal(SIGTERM, lambda *_: None)"
     )
     async with serving("app:embed", cwd=tmp_path) as worker:
         result = await worker.end()
     assert result.code == 0
-    assert re.fullmatch(".*handler for SIGTERM will not run.*--lifespan\n", result.err)
+    assert re.fullmatch(".*replaced the program's handler for SIGTERM.*--lifespan\n", result.err)
 
 
 async def test_drains_although_its_output_is_closed(caller, gate):

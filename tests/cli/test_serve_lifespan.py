@@ -6,6 +6,7 @@ import pytest
 
 from tests.cli import lifespans, served
 from tests.support.cli_lab import assert_fails, barnacle, call_in_flight, running, serving
+from tests.support.platforms import needs_posix
 from tests.support.process import STOP_SIGNAL, send_signal
 
 on_both_loops = pytest.mark.parametrize("loop", ["trio", "asyncio"])
@@ -106,7 +107,25 @@ async def test_lifespan_may_configure_logging_but_not_signals():
     async with serving(served.__name__, *flags("configuring")) as worker:
         result = await worker.end()
     assert result.code == 0
-    assert "handler for SIGTERM will not run" in result.err
+    assert "replaced the program's handler for SIGTERM" in result.err
+
+
+@needs_posix("signals")
+async def test_signal_callback_of_asyncio_runs_as_the_warning_says():
+    async with serving(served.__name__, *flags("with_signal_callback", "asyncio")) as worker:
+        result = await worker.end()
+    assert result.code == 0
+    assert "add_signal_handler still runs" in result.err
+    assert "got SIGTERM" in result.out
+
+
+async def test_lifespan_finds_no_log_handler_of_the_worker():
+    async with serving(served.__name__, *flags("adding_a_handler")) as worker:
+        result = await worker.end()
+    assert re.fullmatch(
+        r"\d.* INFO db: connecting\nfiltered\nready\nfiltered\nclosing\n\d.* WARNING lib: slow\n",
+        result.err,
+    )
 
 
 @pytest.mark.parametrize(
