@@ -3,6 +3,7 @@
 import os
 
 INSTALLED_APPS = ["django.contrib.contenttypes"]
+USE_TZ = True  # Django 4.2 warns without it.
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
