@@ -166,7 +166,9 @@ async def test_module_sets_django_up_and_uses_it_in_the_loop(server, tmp_path, a
 
 
 WITH_SENTRY = f"""{OWN_SETUP}
-import logging, sentry_sdk
+import logging, warnings
+warnings.simplefilter("ignore")  # sentry-sdk 2 imports eventlet, which warns.
+import sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
 
 def print_and_drop(event, hint):
