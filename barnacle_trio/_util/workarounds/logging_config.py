@@ -11,7 +11,7 @@ from typing import Any
 def all_loggers() -> dict[str, logging.Logger]:
     """Return the loggers that exist in this process, by name."""
     loggers: dict[str, logging.Logger] = {"root": logging.root}
-    for name, logger in logging.root.manager.loggerDict.copy().items():
+    for name, logger in logging.root.manager.loggerDict.copy().items():  # noqa: TID251
         if isinstance(logger, logging.Logger):
             loggers[name] = logger
     return loggers

@@ -16,7 +16,7 @@ import trio
 
 def _has_expected_attributes() -> bool:
     try:
-        from trio._core._run import CancelStatus
+        from trio._core._run import CancelStatus  # noqa: TID251 - a workaround
     except ImportError:
         return False
 
