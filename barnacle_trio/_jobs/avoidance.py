@@ -43,7 +43,7 @@ def is_outlier(worker: WorkerLink, other: WorkerLink) -> bool:
 class _Trials:
     """When an avoided worker gets its next trial."""
 
-    due_at: int  # A value of `Avoidance.calls_added`. Counting calls works at every rate.
+    due_at_call: int  # A value of `Avoidance.calls_added`, which works at every rate of calls.
     abandoned: int  # The value of `Backlog.abandoned` at the last trial.
     interval: int = MIN_TRIAL_INTERVAL
     backoff: float = WAIT_BEFORE_TRIAL
@@ -72,7 +72,7 @@ class Avoidance:
 
     def awaits_trial(self, worker: WorkerLink) -> bool:
         """Return whether a worker is avoided, and its next trial is not due yet."""
-        return worker in self.avoided and self.calls_added < self.avoided[worker].due_at
+        return worker in self.avoided and self.calls_added < self.avoided[worker].due_at_call
 
     def record_result(self, worker: WorkerLink, *, has_failed: bool) -> None:
         """Count a result of a worker. Only an exception that is not in ``raises`` is a failure."""
@@ -85,34 +85,41 @@ class Avoidance:
         elif worker not in self.avoided and any(
             other.slots and is_outlier(worker, other) for other in self._workers.values()
         ):
-            due_at = self.calls_added + MIN_TRIAL_INTERVAL
-            self.avoided[worker] = _Trials(due_at, self._backlog.abandoned)
+            due_at_call = self.calls_added + MIN_TRIAL_INTERVAL
+            self.avoided[worker] = _Trials(due_at_call, self._backlog.abandoned)
             self._on_change(worker, True)
+
+    def record_unanswered(self, worker: WorkerLink) -> None:
+        """Count a call that was given up at a worker.
+
+        That never causes the worker to be avoided. But one that hangs must not seem flawless, or a
+        few bad inputs elsewhere would send it all calls.
+        """
+        worker.failure_share += (1 - worker.failure_share) * RESULT_WEIGHT
 
     def record_attempt(self, worker: WorkerLink, attempt: int) -> None:
         """Record that a worker is sent a call. If that is its trial, it awaits the next one."""
         trials = self.avoided.get(worker)
-        if trials is not None and self.calls_added >= trials.due_at:
+        if trials is not None and self.calls_added >= trials.due_at_call:
             trials.attempt = attempt
             trials.interval = min(2 * trials.interval, MAX_TRIAL_INTERVAL)
             # Otherwise, a bad release on many workers would fail many calls by trials alone.
-            trials.due_at = self.calls_added + trials.interval * len(self.avoided)
+            trials.due_at_call = self.calls_added + trials.interval * len(self.avoided)
             trials.abandoned = self._backlog.abandoned
 
     def record_return(self, worker: WorkerLink, attempts: list[int]) -> None:
         """Record that a worker has returned calls unstarted. A trial among them is still due."""
         trials = self.avoided.get(worker)
         if trials is not None and trials.attempt in attempts:
-            trials.due_at = 0
+            trials.due_at_call = self.calls_added
 
     def check_waiting_calls(self, now: float) -> None:
         """Make trials due if a call has waited too long for the other workers, or was given up."""
+        has_waited = now >= self._backlog.waiting_since(now) + WAIT_BEFORE_TRIAL
         for worker, trials in self.avoided.items():
-            if now < trials.backoff_until or not self.awaits_trial(worker):
-                continue
-
-            has_waited = now >= self._backlog.waiting_since(now) + WAIT_BEFORE_TRIAL
-            if has_waited or self._backlog.abandoned > trials.abandoned:
-                trials.due_at = 0
+            if self._backlog.abandoned > trials.abandoned:  # Calls are being lost in any case.
+                trials.due_at_call = self.calls_added
+            elif has_waited and now >= trials.backoff_until and self.awaits_trial(worker):
+                trials.due_at_call = self.calls_added
                 trials.backoff_until = now + trials.backoff
                 trials.backoff = min(2 * trials.backoff, MAX_TRIAL_BACKOFF)

@@ -149,6 +149,8 @@ class Dispatcher:
         """Drop a job, whatever its state. Its owner gets no result."""
         worker = job.worker
         if worker is not None:
+            if not (job.has_answered or worker.is_suspect):  # Many at once count as one.
+                self._avoidance.record_unanswered(worker)
             self._end_attempt(worker, job.attempt)
             self._cancel_attempt(worker, job.attempt)
             self._on_job_end(job, False)

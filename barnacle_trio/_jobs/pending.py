@@ -64,6 +64,7 @@ class PendingJob:
     attempt: int = 0
     sent_at: float = 0.0
     timer: int = 0  # For `RetryPolicy.timeout`.
+    has_answered: bool = False  # Whether it is a stream whose reader has seen some output.
 
     def effective_deadline(self) -> float:
         """Return the job's deadline, or that of the call that waits for it, if that is earlier."""
@@ -109,7 +110,7 @@ class WorkerLink:
     is_suspect: bool = False  # Whether a job was given up there, and its node was probed.
     next_probe_at: float = -math.inf
     failures_in_a_row: int = 0  # Calls that raised an unlisted exception; see `avoidance.py`.
-    failure_share: float = 0.0  # Of its recent calls.
+    failure_share: float = 0.0  # Of its recent calls, including those that it did not answer.
 
     # The session.
     has_replied: bool = False  # Whether the worker is known to have opened the session.

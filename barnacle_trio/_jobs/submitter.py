@@ -278,6 +278,7 @@ class Submitter:
     def record_result(self, job: PendingJob, failure: Failure | None) -> None:
         """Count a result of a running job that the caller has learned of in another way."""
         if job.worker is not None:
+            job.has_answered = True
             has_failed = failure is not None and not _is_listed(failure)
             self._dispatcher.record_result(job.worker, has_failed=has_failed)
 

@@ -228,6 +228,25 @@ async def test_calls_that_cannot_wait_a_second_cause_a_trial_too(autojump_clock)
         assert await call_repeatedly(caller, 10, timeout=0.2) == 1
 
 
+async def test_calls_that_time_out_while_they_wait_need_no_back_off(autojump_clock):
+    async with open_beside_a_long_call() as caller:
+        await call_repeatedly(caller, 100, seconds=BAD_INPUT, timeout=5)
+        assert await call_repeatedly(caller, 10, timeout=5) == 1
+
+
+async def test_hanging_worker_is_not_the_better_one(autojump_clock, caplog):
+    async def hang(_seconds):
+        await trio.sleep_forever()
+
+    healthy = Worker()
+    async with open_versions(healthy.implement("call"), work.implement(hang)) as (caller, *_):
+        await call_repeatedly(caller, 40, timeout=1)
+        healthy.calls, healthy.error = 0, ValueError
+        while healthy.calls < 5:
+            await call_repeatedly(caller, 1, timeout=1)
+    assert not messages(caplog)
+
+
 async def test_trials_for_waiting_calls_back_off(autojump_clock):
     broken = Worker(OSError)
     async with open_workers(broken, Worker()) as (caller, *_), trio.open_nursery() as nursery:
