@@ -305,10 +305,14 @@ async def test_separated_beams_are_not_joined(beams):
     """Otherwise `global` would expel them repeatedly, and could deadlock on both."""
     one, two, three = beams
     async with open_local_member("z") as z:
+        # If they were separated during a merge, their `global` could hang whatever `z` does.
+        await connect_chain([two, three, z], one)
+        await wait_until_synced([one, two, three, z])
         assert await one.eval(f"erlang:set_cookie('{two.name}', wrong)") == "true"
         assert await two.eval(f"erlang:set_cookie('{one.name}', other)") == "true"
-        await connect_chain([three], one)
         async with open_barnacle(epmd([node.name for node in (one, two, three)]), z) as barnacle:
+            await barnacle.wait_for_nodes(3)
+            assert await one.eval(f"erlang:disconnect_node('{two.name}')") == "true"
 
             def dial_was_vetoed():
                 peers = barnacle.status().peers.values()
