@@ -132,6 +132,11 @@ class Failure:
         return _describe(inner, set(), erlang, error)
 
     @property
+    def is_listed(self) -> bool:
+        """Whether the function lists the exception in ``raises``, even if it could not be sent."""
+        return self.raised is not None or bool(self.note)
+
+    @property
     def kind(self) -> str:
         """The class of the error in Erlang: ``"error"``, ``"exit"`` or ``"throw"``."""
         return "error" if self.erlang is None else self.erlang.kind

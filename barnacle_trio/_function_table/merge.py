@@ -9,7 +9,7 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
-from .outages import failure_share, failure_streak, stall, total_outage
+from .outages import failure_share, failure_streak, name_nodes, stall, total_outage
 from .report import MAX_FUNCTIONS, Activity, Declared, Queue, Report
 
 SCHEMA_VERSION = 1
@@ -200,7 +200,7 @@ def _signature_problem(signatures: Sequence[tuple[str, list[str]]]) -> str | Non
         return None
 
     variants = [
-        f"{signature} on {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
+        f"{signature} on {name_nodes(nodes)}"
         for signature, nodes in signatures[:MAX_LISTED_SIGNATURES]
     ]
     if len(signatures) > MAX_LISTED_SIGNATURES:

@@ -5,7 +5,7 @@ Each function takes the activity of the workers, by node, and describes a proble
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
@@ -19,7 +19,7 @@ MIN_COMPARED_CALLS = 10  # With fewer on either side, the difference could be ch
 MIN_OUTAGE_CALLS = 10  # Fewer failures in a minute could be bad inputs.
 # Calls seem to hang if none has ended for this many seconds, and for twice their usual run time.
 MIN_STALL_SECONDS = 10.0
-# Calls that are given up behind hanging ones are an outage after this many seconds. Until then, it
+# Calls that time out behind hanging ones are an outage after this many seconds. Until then, it
 # could be a burst of slow calls.
 OUTAGE_STALL_SECONDS = 30.0
 
@@ -29,32 +29,40 @@ def total_outage(
 ) -> dict[str, str]:
     """Return the problem, by its kind, if many calls have failed or timed out and none succeeded.
 
-    ``abandoned`` is the number of calls that were given up before they reached a worker.
+    ``abandoned`` is the number of calls that were given up before they reached a worker. The text
+    names the workers, because there may be others that this node does not see.
     """
+    if not row["workers"] and abandoned >= MIN_OUTAGE_CALLS:
+        text = f"{abandoned} calls were given up in the last minute, and no node serves it"
+        return {"timeouts": text}
     if any(worker.has_succeeded(WINDOW_SECONDS) for worker in activity.values()):
         return {}
 
     errors = sum(worker.errors for worker in activity.values())
-    timeouts = sum(worker.timeouts for worker in activity.values())
-    # Callers do not report why they gave up a waiting call, so that needs other evidence.
-    if timeouts or not row["workers"] or _stall_seconds(row, activity) > OUTAGE_STALL_SECONDS:
-        timeouts += abandoned
-    if errors + timeouts < MIN_OUTAGE_CALLS:
+    is_stalled = _stall_seconds(row, activity) > OUTAGE_STALL_SECONDS
+    is_too_slow = any(worker.cancelled for worker in activity.values())
+    timeouts = sum(w.timeouts for w in activity.values()) if is_stalled or is_too_slow else 0
+    # A streak counts a batch once. Nodes before 1.0 report none.
+    failures = sum(min(w.errors, w.consecutive_errors or w.errors) for w in activity.values())
+    if failures + timeouts < MIN_OUTAGE_CALLS:
         return {}
 
-    summary = "in the last minute, and none has succeeded"
+    summary = "in the last minute, and none has succeeded on"
     if errors >= timeouts:
-        node = max(activity, key=lambda node: activity[node].errors)
-        return {"errors": f"{errors} calls have failed {summary}: see the log of {node}"}
+        nodes = sorted(node for node, worker in activity.items() if worker.errors)
+        logs = "their logs" if nodes[1:] else "its log"
+        return {"errors": f"{errors} calls have failed {summary} {name_nodes(nodes)}: see {logs}"}
 
-    text = f"{timeouts} calls have timed out {summary}"
-    if not row["workers"]:
-        return {"timeouts": f"{text}: no node serves it"}
+    text = f"{timeouts} calls have timed out {summary} {name_nodes(sorted(activity))}"
     return {"timeouts": f"{text}: {stall(row, activity) or _describe_timeouts(activity)}"}
 
 
+def name_nodes(nodes: Sequence[str]) -> str:
+    return nodes[0] + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
+
+
 def _describe_timeouts(activity: Mapping[str, Activity]) -> str:
-    node, worker = max(activity.items(), key=lambda item: item[1].timeouts)
+    node, worker = max(activity.items(), key=lambda item: item[1].cancelled)
     location = f", in {worker.timeout_location}" if worker.timeout_location else ""
     return f"calls on {node} run until they are given up{location}"
 
@@ -67,10 +75,9 @@ def stall(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> str | Non
 
     node, worker = max(activity.items(), key=lambda item: item[1].stall_seconds)
     location = f", in {worker.stall_location}" if worker.stall_location else ""
-    return (
-        f"no call has ended for {format_duration(seconds)}, and the oldest runs on "
-        f"{node}{location}. Unless it hangs there, the function needs more slots"
-    )
+    advice = "" if row["stuck_calls"] else ". Unless it hangs there, the function needs more slots"
+    text = f"no call has ended for {format_duration(seconds)}, and the oldest runs on {node}"
+    return text + location + advice
 
 
 def _stall_seconds(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> float:
@@ -101,7 +108,8 @@ def failure_share(activity: Mapping[str, Activity]) -> str | None:
     errors = {node: row.errors for node, row in activity.items()}
     failing = [n for n in runs if errors[n] > FAILING_SHARE * runs[n]]
     healthy = [n for n in runs if errors[n] < HEALTHY_SHARE * runs[n]]
-    if min(sum(errors[n] for n in failing), sum(runs[n] for n in healthy)) < MIN_COMPARED_CALLS:
+    failures = sum(activity[n].failures or errors[n] for n in failing)
+    if min(failures, sum(runs[n] for n in healthy)) < MIN_COMPARED_CALLS:
         return None
 
     node = max(failing, key=errors.__getitem__)

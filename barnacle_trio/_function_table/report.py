@@ -34,9 +34,10 @@ class Activity(NamedTuple):
     """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call.
 
     ``problems`` has the kind and the description of each problem that the worker has logged.
-    ``timeouts`` counts the ``cancelled`` calls that had reached their deadline. ``stall_seconds``
-    is the time for which calls have run without any ending, and ``stall_location`` the line of the
-    oldest. Nodes before 1.0 omit the fields after ``problems``.
+    ``timeouts`` includes those of waiting calls, which each caller reports to one worker.
+    ``stall_seconds`` is the time for which calls have run without any ending, and
+    ``stall_location`` the line of the oldest. Unlike ``errors``, ``consecutive_errors`` and
+    ``failures`` count a batch once. Nodes before 1.0 omit the fields after ``problems``.
     """
 
     name: str
@@ -55,6 +56,7 @@ class Activity(NamedTuple):
     timeout_location: str = ""
     stall_seconds: float = 0.0
     stall_location: str = ""
+    failures: int = 0
 
     @property
     def runs(self) -> int:
@@ -158,7 +160,7 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             declared = [Declared(*row) for row in rows]
 
         columns = (_text, _count, _number, _run_times, _count, _count, _count, _number, _text)
-        health_columns = (_count, _optional_number, _count, _text, _number, _text)
+        health_columns = (_count, _optional_number, _count, _text, _number, _text, _count)
         rows = _rows(fields["activity"], max_rows, *columns, _problems, *health_columns)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)

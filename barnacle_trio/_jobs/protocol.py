@@ -23,6 +23,7 @@ RESERVE = Atom("reserve")
 RUN = Atom("run")
 CANCEL = Atom("cancel")
 BACKLOG = Atom("backlog")
+TIMEOUTS = Atom("timeouts")
 AHEAD = Atom("ahead")
 
 # Events of a worker.

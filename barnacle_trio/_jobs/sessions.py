@@ -48,7 +48,8 @@ class Sessions:
     """Keeps a `SubmitterSession` for each submitter that talks to one worker.
 
     ``cancel`` stops a job, whether it is queued or running. ``on_backlog`` is called with each
-    report that a submitter sends about its waiting jobs.
+    report that a submitter sends about its waiting jobs, and ``on_timeouts`` with the number of
+    them that have timed out.
     """
 
     def __init__(
@@ -59,8 +60,10 @@ class Sessions:
         cancel: Callable[[JobRequest], None],
         declaration: ServedDeclaration | None,
         on_backlog: Callable[[Pid, BacklogReport, int, float], None] | None,
+        on_timeouts: Callable[[int], None] | None,
     ) -> None:
         self.on_backlog = on_backlog
+        self.on_timeouts = on_timeouts
         self.declaration = declaration
         self.endpoint = endpoint
         self.scheduler = scheduler
@@ -184,6 +187,8 @@ class SubmitterSession:
                     abandoned = max(0, report.abandoned - self._abandoned)
                     self._sessions.on_backlog(self.pid, report, abandoned, now)
                 self._abandoned = report.abandoned
+            case (protocol.TIMEOUTS, int(count)) if self._sessions.on_timeouts is not None:
+                self._sessions.on_timeouts(protocol.bounded(count))
 
     def _handle_run(self, grant: int | None, entries: list[Any], now: float) -> None:
         requests = [request for entry in entries if (request := self._accept(entry, now))]

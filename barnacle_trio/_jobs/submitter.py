@@ -177,6 +177,7 @@ class Submitter:
         self._related_workers: set[Pid] = set()
         self._plain_calls: dict[int, trio.CancelScope] = {}  # By attempt.
         self._is_closed = False
+        self._timeouts = 0  # Of waiting calls. The next worker that gets a report counts them.
         self._avoidance_limiter = LogLimiter(AVOIDANCE_LOG_INTERVAL, burst=3)
         self.timers = Timers()  # A new timer takes effect at the next `step`.
 
@@ -279,7 +280,7 @@ class Submitter:
         """Count a result of a running job that the caller has learned of in another way."""
         if job.worker is not None:
             job.has_answered = True
-            has_failed = failure is not None and not _is_listed(failure)
+            has_failed = failure is not None and not failure.is_listed
             self._dispatcher.record_result(job.worker, has_failed=has_failed)
 
     def close(self) -> None:
@@ -364,6 +365,8 @@ class Submitter:
         if self._on_wait is not None:
             until = trio.current_time() if was_waiting or not job.attempt else job.sent_at
             self._on_wait(job.queued_at, until, was_waiting)
+            if was_waiting and (job.shed_error is not None or job.effective_deadline() <= until):
+                self._timeouts += 1
 
     def _update_counters(self) -> None:
         counters = self._processes.jobs
@@ -474,7 +477,7 @@ class Submitter:
             failure = Failure.from_term(details)
             raised = remote_error("error", value, node=worker.node, failure=failure)
             self._dispatcher.failed(worker, attempt, raised, now)
-            return "answered" if failure is not None and _is_listed(failure) else "failed"
+            return "answered" if failure is not None and failure.is_listed else "failed"
         return None
 
     def _end_session(self, worker: WorkerLink, reason: Any) -> None:
@@ -497,6 +500,9 @@ class Submitter:
 
     def send_backlog(self, worker: WorkerLink, report: BacklogReport) -> None:
         self._send(worker, report.to_command(trio.current_time()))
+        if self._timeouts:
+            self._send(worker, (protocol.TIMEOUTS, self._timeouts))
+            self._timeouts = 0
 
     def send_jobs(self, worker: WorkerLink, grant: int | None, jobs: list[PendingJob]) -> None:
         if worker.has_queue:
@@ -578,6 +584,7 @@ class Submitter:
         if self._declaration is not None:
             options[protocol.DECLARATION] = self._declaration.term
             options[protocol.ABANDONED] = self._dispatcher.backlog.abandoned
+            self._timeouts = 0  # They may be from long ago, when there was no worker.
         self._endpoint.send(pid, node, (protocol.OPEN, options))
 
     # -- workers that only answer plain calls -----------------------------------------------------
@@ -625,11 +632,6 @@ class Submitter:
         self._dispatcher.failed(
             worker, attempt, RemoteError("error", reason, node=worker.node), now
         )
-
-
-def _is_listed(failure: Failure) -> bool:
-    """Return whether the worker lists an exception in ``raises``, even if it could not send it."""
-    return failure.raised is not None or bool(failure.note)
 
 
 def _metadata(job: PendingJob) -> dict[Atom, Any]:

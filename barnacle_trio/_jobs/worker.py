@@ -65,8 +65,11 @@ class WorkerObserver(Protocol):
     def job_cancelled(self, *, is_timeout: bool) -> None:
         """Count a job that was cancelled here. It is a timeout if its deadline has passed."""
 
-    def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
-        """Count a job that has run."""
+    def job_ended(self, call: RunningCall, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
+        """Count a job that has run. The jobs of a batch share their ``call``."""
+
+    def timeouts_reported(self, count: int) -> None:
+        """Count jobs that have timed out while they waited at their submitter."""
 
     def backlog_reported(self, pid: Pid, report: BacklogReport, abandoned: int, now: float) -> None:
         """Record what the submitter ``pid`` has reported about its waiting jobs.
@@ -216,6 +219,7 @@ class JobWorker:
             self._cancel,
             options.declaration,
             None if options.observer is None else options.observer.backlog_reported,
+            None if options.observer is None else options.observer.timeouts_reported,
         )
         self._plain_calls = PlainCalls(
             self._endpoint, self._scheduler, processes, self._cancel, self._state
@@ -430,7 +434,7 @@ class JobWorker:
             payload = result
         else:
             # An exception that a remote function lists in ``raises`` is an expected outcome.
-            is_ok = type(result) is Failure and result.raised is not None
+            is_ok = type(result) is Failure and result.is_listed
             status, payload = self._describe_failure(result)
 
         self._processes.jobs[self._options.name, "done" if is_ok else "failed"] += 1
@@ -440,7 +444,7 @@ class JobWorker:
             self._record_cancellation(request)
         if (observer := self._options.observer) is not None:
             is_cancelled = request.is_cancelled or was_stopped
-            observer.job_ended(call.started_at, now, is_cancelled=is_cancelled, is_ok=is_ok)
+            observer.job_ended(call, now, is_cancelled=is_cancelled, is_ok=is_ok)
 
         if not request.is_cancelled:
             owner: RequestOwner = request.owner

@@ -50,7 +50,7 @@ def function_metrics(statistics: FunctionStatistics) -> Iterator[Metric]:
     samples = [_sample(name, stuck_calls.get(name, 0)) for name in served]
     yield _metric("gauge", "stuck_calls", "{call}", text, samples)
 
-    text = "Calls that have failed on this node since the last success."
+    text = "Calls or batches that have failed on this node since the last success."
     samples = [_sample(name, streaks.get(name, 0)) for name in served]
     yield _metric("gauge", "consecutive_errors", "{call}", text, samples)
 

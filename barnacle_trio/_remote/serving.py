@@ -10,6 +10,7 @@ import trio
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
+from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_pool import DedicatedThread
 from barnacle_trio._jobs.job import Job
 from barnacle_trio._jobs.protocol import payload_limits
@@ -142,8 +143,13 @@ class FunctionServer:
         async def submit(request: Any) -> Job:
             return await CallJob(self._caller, definition, on_this_node, request).wait()
 
+        def on_items(call: RunningCall) -> None:
+            self._caller.statistics.served[definition.name].stream_delivered(call)
+
         async with open_background("serve") as nursery:
-            server = QueuedStreamServer(name, executor, nursery, host, slots=slots, submit=submit)
+            server = QueuedStreamServer(
+                name, executor, nursery, host, slots=slots, submit=submit, on_items=on_items
+            )
             options = WorkerOptions(
                 STREAM_JOB_PREFIX + definition.name,
                 server.run_job,

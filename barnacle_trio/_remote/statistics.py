@@ -71,13 +71,8 @@ class FunctionStatistics:
         name = definition.name
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
         declared = Declared(name, signature, slots)
-        self.served[name] = ServedFunction(
-            declared,
-            batch,
-            self.counters[name],
-            self._host.executors.running,
-            is_stream=definition.signature.is_stream,
-        )
+        running = self._host.executors.running
+        self.served[name] = ServedFunction(declared, batch, self.counters[name], running)
         try:
             yield self.served[name]
         finally:
@@ -178,13 +173,7 @@ class ServedFunction:
     """Collects the statistics of one served function, as the `WorkerObserver` of its worker."""
 
     def __init__(
-        self,
-        declared: Declared,
-        batch: int,
-        counters: FunctionCounters,
-        running: RunningCalls,
-        *,
-        is_stream: bool,
+        self, declared: Declared, batch: int, counters: FunctionCounters, running: RunningCalls
     ) -> None:
         self.declared = declared
         self.worker: JobWorker | None = None
@@ -192,13 +181,16 @@ class ServedFunction:
         self._next_batch_check = -math.inf
         self._counters = counters
         self._running = running
-        self._is_stream = is_stream
         self._cancelled = RecentCount()
         self._timeouts = RecentCount()
         self._timeout_location = ""
         self._next_location_check = -math.inf
-        self._consecutive_errors = 0
-        self._succeeded_at = -math.inf
+        self._failures = 0  # A failed batch counts once, since one bad input can fail all of it.
+        self._recent_failures = RecentCount()
+        self._last_failed: RunningCall | None = None
+        self._success = (-math.inf, 0)  # The time of the last one, and `_failures` at that time.
+        # The same for the last items of each running stream. They count unless it fails later.
+        self._deliveries: dict[RunningCall, tuple[float, int]] = {}
         self._ended_at = -math.inf
         # These outlive their sessions, because a caller that gives up often exits.
         self._backlogs: OrderedDict[Pid, _CallerBacklog] = OrderedDict()
@@ -209,12 +201,8 @@ class ServedFunction:
     def job_cancelled(self, *, is_timeout: bool) -> None:
         now = trio.current_time()
         self._cancelled.add(now, 1)
-        if is_timeout:
-            self._record_timeout(now)
-        elif self._is_stream:  # Some streams only ever end because their readers leave.
-            self._record_success(now)
-
-    def _record_timeout(self, now: float) -> None:
+        if not is_timeout:
+            return
         self._timeouts.add(now, 1)
         # The call will be gone when the table is made. Stacks are costly, so this takes samples.
         if now >= self._next_location_check and self.worker is not None:
@@ -222,18 +210,25 @@ class ServedFunction:
             oldest = next((call for call in self._running if call.name == self.worker.name), None)
             self._timeout_location = (oldest and oldest.location()) or self._timeout_location
 
-    def _record_success(self, now: float) -> None:
-        self._succeeded_at = now
-        self._consecutive_errors = 0
+    def timeouts_reported(self, count: int) -> None:
+        self._timeouts.add(trio.current_time(), count)
 
-    def job_ended(self, started_at: float, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
+    def stream_delivered(self, call: RunningCall) -> None:
+        self._deliveries[call] = (trio.current_time(), self._failures)
+
+    def job_ended(self, call: RunningCall, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         result: RunResult = "cancelled" if is_cancelled else "ok" if is_ok else "error"
-        self._counters.record_run(now, now - started_at, result)
+        self._counters.record_run(now, now - call.started_at, result)
         self._ended_at = now
+        delivery = self._deliveries.pop(call, self._success)
         if result == "ok":
-            self._record_success(now)
-        elif result == "error":
-            self._consecutive_errors += 1
+            self._success = (now, self._failures)
+        elif result == "cancelled":
+            self._success = max(self._success, delivery)
+        elif call is not self._last_failed:
+            self._last_failed = call
+            self._failures += 1
+            self._recent_failures.add(now, 1)
 
         if is_cancelled and now >= self._next_batch_check:
             problem = self._batch_problem(now)
@@ -276,6 +271,7 @@ class ServedFunction:
         """Describe the function's load. ``calls`` are its running calls, the oldest first."""
         runs = self._counters.recent_runs(now)
         problems = {"deadlock": worker.deadlock, "batch": self._batch_problem(now)}
+        succeeded_at, earlier_failures = max([self._success, *self._deliveries.values()])
         activity = Activity(
             self.declared.name,
             worker.used_slots,
@@ -284,9 +280,10 @@ class ServedFunction:
             errors=runs.results["error"],
             cancelled=self._cancelled.recent(now),
             problems=[(kind, text) for kind, text in problems.items() if text],
-            consecutive_errors=self._consecutive_errors,
-            seconds_since_success=min(now - self._succeeded_at, MAX_NUMBER),
+            consecutive_errors=self._failures - earlier_failures,
+            seconds_since_success=min(now - succeeded_at, MAX_NUMBER),
             timeouts=self._timeouts.recent(now),
+            failures=self._recent_failures.recent(now),
         )
         if activity.timeouts:
             activity = activity._replace(timeout_location=self._timeout_location)

@@ -36,7 +36,7 @@ class QueuedStreamServer(StreamServer):
 
     `run_job` is the function of the job worker. Readers of older releases send ``open`` instead of
     submitting a job. The server then calls ``submit``, which must submit a job on this node for
-    them.
+    them. ``on_items`` is called with the job of a running generator whose items are sent.
     """
 
     def __init__(
@@ -48,12 +48,14 @@ class QueuedStreamServer(StreamServer):
         *,
         slots: int,
         submit: Callable[[Any], Awaitable[object]],
+        on_items: Callable[[RunningCall], None],
     ) -> None:
         super().__init__(name, executor, nursery, host.messaging, host.processes)
         self._failures = FailureLog(name, "stream", is_remote_function=True)
         self._host = host
         self._free_slots = slots
         self._submit = submit
+        self._record_items = on_items
         # The streams of legacy readers that wait for a slot, each with the scope of its job.
         self._waiting: dict[Reference, trio.CancelScope] = {}
         self._calls: dict[Reference, RunningCall | None] = {}  # The jobs of running generators.
@@ -104,6 +106,10 @@ class QueuedStreamServer(StreamServer):
             self._free_slots += 1
             self._calls.pop(ref, None)
         return stream.failure or DONE
+
+    def _on_items(self, ref: Reference) -> None:
+        if (call := self._calls.get(ref)) is not None:
+            self._record_items(call)
 
     def _log_failure(self, failure: Failure) -> None:
         self._failures.report(failure)  # Only exceptions listed in ``raises`` are expected.

@@ -235,6 +235,9 @@ class StreamServer:
     def _on_drain(self) -> None:
         """React to the start of a drain. Streams that have started run to their end."""
 
+    def _on_items(self, ref: Reference) -> None:
+        """React to a batch of items that is about to be sent to a reader."""
+
     def _report_load(self) -> int:
         if self._work.drain_started.is_set():
             return MAX_STREAMS + 1  # Readers choose the server with the lowest number.
@@ -347,6 +350,7 @@ class StreamServer:
                 items, size = await stream.take()
                 if not items:
                     break
+                self._on_items(ref)
 
                 tag: tuple[Atom, Any]
                 if stream.credit is None:

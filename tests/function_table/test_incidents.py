@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 import trio
@@ -28,8 +29,8 @@ broken_workers = set()
 
 @remote(max_concurrent=2, raises=KeyError)
 async def work(seconds: float, error: str = "") -> None:
-    if error == "listed":
-        raise KeyError(error)
+    if error.startswith("listed"):
+        raise KeyError(error if error == "listed" else object())
     if error or current_node().name in broken_workers:
         raise OSError("the disk is full")
     await trio.sleep(seconds)
@@ -39,6 +40,27 @@ async def work(seconds: float, error: str = "") -> None:
 async def ticks(seconds: float, error: str = "") -> AsyncIterator[None]:
     while True:
         yield await work(seconds, error)
+
+
+@remote
+async def greeting(seconds: float) -> AsyncIterator[None]:
+    yield None
+    yield await work(seconds)
+
+
+@remote
+async def invert(number: int) -> float: ...
+
+
+async def invert_batch(numbers):
+    await work(0.1)
+    return [1 / number for number in numbers]
+
+
+@remote(max_concurrent=1)
+async def stubborn() -> None:
+    with trio.CancelScope(shield=True):
+        await trio.sleep(100)
 
 
 @remote
@@ -64,8 +86,8 @@ class Cluster:
 
         async def call_once():
             with trio.move_on_after(cancel_after), suppress(TimeoutError, RemoteError, KeyError):
-                if function is ticks:
-                    async with self.caller.stream(ticks.options(**options), *args) as items:
+                if function in (ticks, greeting):
+                    async with self.caller.stream(function.options(**options), *args) as items:
                         async for _ in items:
                             pass
                 else:
@@ -75,11 +97,18 @@ class Cluster:
             self.nursery.start_soon(call_once)
             await trio.sleep(every)
 
+    async def call_batch(self, numbers, node):
+        """Start calls that form one batch. A zero among ``numbers`` fails all of them."""
+        for number in numbers:
+            self.nursery.start_soon(partial(self.call, 1, number, function=invert, node=node))
+        await trio.sleep(1)
+
 
 @asynccontextmanager
 async def open_incident():
+    functions = work, ticks, greeting, stubborn, invert.implement(invert_batch, batch=16)
     async with (
-        open_cluster(work, ticks, workers=(ONE, TWO)) as (caller, *workers),
+        open_cluster(*functions, workers=(ONE, TWO)) as (caller, *workers),
         trio.open_nursery() as nursery,
     ):
         await workers[0].connect(TWO)
@@ -120,6 +149,26 @@ async def one_worker_fails_streams(cluster):
     await cluster.call(100, 0.1, function=ticks, cancel_after=0.5)
 
 
+async def one_worker_fails_streams_after_first_item(cluster):
+    broken_workers.add(ONE)
+    await cluster.call(1, 0.1, function=greeting, node=TWO)
+    await cluster.call(5, 0.1, function=greeting, node=ONE)
+
+
+async def one_worker_fails_batches(cluster):
+    broken_workers.add(ONE)
+    await cluster.call_batch([1], TWO)
+    for _ in range(5):
+        await cluster.call_batch([1] * 16, ONE)
+
+
+async def one_worker_fails_and_sees_no_peers(cluster):
+    broken_workers.add(ONE)
+    await cluster.call(10, 0.1, node=ONE)
+    await cluster.call(10, 0.1, node=TWO)
+    await cluster.workers[0].disconnect(TWO)
+
+
 async def one_worker_fails_and_gets_no_more_calls(cluster):
     broken_workers.add(ONE)
     await cluster.call(5, 0.1, node=ONE, every=20)
@@ -136,6 +185,13 @@ async def all_streams_fail(cluster):
     await cluster.call(10, 0, "unlisted", function=ticks)
 
 
+async def all_batches_fail_slowly(cluster):
+    broken_workers.add(ONE)
+    for _ in range(10):
+        await trio.sleep(25)
+        await cluster.call_batch([1] * 16, ONE)
+
+
 async def all_calls_time_out(cluster):
     await cluster.call(10, FOREVER, timeout=1)
     await trio.sleep(5)
@@ -150,6 +206,11 @@ async def all_streams_time_out(cluster):
     await cluster.call(10, FOREVER, function=ticks, timeout=1)
 
 
+async def all_streams_hang_and_one_reader_leaves(cluster):
+    await cluster.call(1, FOREVER, function=ticks, timeout=5, cancel_after=1)
+    await all_streams_time_out(cluster)
+
+
 async def all_slots_hang_and_calls_wait(cluster):
     await cluster.call(5, 0.1)
     await cluster.call(20, FOREVER)
@@ -158,6 +219,16 @@ async def all_slots_hang_and_calls_wait(cluster):
 async def all_slots_hang_and_waiting_calls_time_out(cluster):
     await cluster.call(4, FOREVER)
     await cluster.call(40, 0.1, timeout=1)
+
+
+async def all_slots_hang_and_calls_are_shed(cluster):
+    await cluster.call(4, FOREVER)
+    await cluster.call(40, 0.1, start_timeout=1)
+
+
+async def all_slots_are_stuck(cluster):
+    await cluster.call(2, function=stubborn, cancel_after=1.5)
+    await cluster.call(15, function=stubborn)
 
 
 async def too_few_workers(cluster):
@@ -182,15 +253,28 @@ FAILING = "Calls of work are failing"
 TIMING_OUT = "Calls of work are timing out"
 WAITING = "Calls of work are waiting too long"
 ONE_FAILS = f"the last 5 calls on {ONE} have failed, while other workers succeed: see its log"
-GIVEN_UP = rf"calls have timed out {NONE_SUCCEEDED}: calls on \w+@h run until they are given up"
-HANGING = rf"no call has ended for \d+ s, and the oldest runs on \w+@h, {LINE}\. Unless it hangs.*"
+TIMED_OUT = f"calls have timed out {NONE_SUCCEEDED} on [^:]+"
+GIVEN_UP = rf"{TIMED_OUT}: calls on \w+@h run until they are given up"
+STALLED = r"no call has ended for \d+ s, and the oldest runs on \w+@h"
+HANGING = rf"{STALLED}, {LINE}\. Unless it hangs.*"
+FAILED_ON_ONE = f"calls have failed {NONE_SUCCEEDED} on {ONE}: see its log"
 ADD_WORKERS = r"work: \d+ calls are waiting, for up to .* s: add workers, or raise max_concurrent"
 
 INCIDENTS = {
     one_worker_fails: (FAILING, f"work: {ONE_FAILS}"),
     one_worker_fails_streams: ("Calls of ticks are failing", f"ticks: {ONE_FAILS}"),
     one_worker_fails_and_gets_no_more_calls: (FAILING, f"work: {ONE_FAILS}"),
-    all_workers_fail: (FAILING, rf"work: 12 calls have failed {NONE_SUCCEEDED}: see the log of .*"),
+    one_worker_fails_streams_after_first_item: (
+        "Calls of greeting are failing",
+        f"greeting: {ONE_FAILS}",
+    ),
+    one_worker_fails_batches: ("Calls of invert are failing", r"invert: the last \d calls on .*"),
+    one_worker_fails_and_sees_no_peers: (FAILING, f"work: 10 {FAILED_ON_ONE}"),
+    all_workers_fail: (
+        FAILING,
+        f"work: 12 calls have failed {NONE_SUCCEEDED} on {ONE} and 1 more: see their logs",
+    ),
+    all_batches_fail_slowly: ("Calls of invert are failing", f"invert: 48 {FAILED_ON_ONE}"),
     all_streams_fail: (
         "Calls of ticks are failing",
         f"ticks: 10 calls have failed {NONE_SUCCEEDED}.*",
@@ -199,9 +283,15 @@ INCIDENTS = {
     burst_times_out_mostly_while_waiting: (TIMING_OUT, f"work: 20 {GIVEN_UP}, {LINE}"),
     all_streams_time_out: ("Calls of ticks are timing out", f"ticks: 10 {GIVEN_UP}, {LINE}"),
     all_slots_hang_and_calls_wait: (WAITING, f"work: 16 calls are waiting, for .* s: {HANGING}"),
-    all_slots_hang_and_waiting_calls_time_out: (
-        TIMING_OUT,
-        rf"work: \d+ calls have timed out {NONE_SUCCEEDED}: {HANGING}",
+    all_streams_hang_and_one_reader_leaves: (
+        "Calls of ticks are timing out",
+        f"ticks: 10 {GIVEN_UP}, {LINE}",
+    ),
+    all_slots_hang_and_waiting_calls_time_out: (TIMING_OUT, rf"work: \d+ {TIMED_OUT}: {HANGING}"),
+    all_slots_hang_and_calls_are_shed: (TIMING_OUT, rf"work: \d+ {TIMED_OUT}: {HANGING}"),
+    all_slots_are_stuck: (
+        "Calls of stubborn are waiting too long; cancelled calls of stubborn are stuck",
+        rf"stubborn: 15 calls are waiting, .*: {STALLED}, in stubborn \S+\n! .*2 calls are stuck",
     ),
     too_few_workers: (WAITING, ADD_WORKERS),
     too_few_workers_for_long_calls: (WAITING, ADD_WORKERS),
@@ -211,7 +301,7 @@ INCIDENTS = {
     ),
     no_worker_and_calls_time_out: (
         "Calls of missing are timing out",
-        f"missing: 10 calls have timed out {NONE_SUCCEEDED}: no node serves it",
+        "missing: 10 calls were given up in the last minute, and no node serves it",
     ),
 }
 
@@ -225,7 +315,7 @@ async def test_incident_is_marked(autojump_clock, diagnose, incident):
     expected_headline, expected_remark = INCIDENTS[incident]
     assert re.fullmatch(f"! {expected_remark}", remarks), remarks
     assert (code, headline["level"], headline["text"]) == (3, "needs_you", expected_headline)
-    assert remarks.endswith(headline["function_findings"][0]["text"])
+    assert remarks.endswith(headline["function_findings"][-1]["text"])
 
 
 # -- Cases without a mark -------------------------------------------------------------------------
@@ -244,6 +334,30 @@ async def idle_after_outage(cluster):
 async def listed_exceptions(cluster):
     await cluster.call(1, 0.1, node=TWO)
     await cluster.call(20, 0, "listed", node=ONE)
+
+
+async def listed_exceptions_that_cannot_be_sent(cluster):
+    await cluster.call(20, 0, "listed, with an object", node=ONE)
+
+
+async def bad_input_in_batch(cluster):
+    await cluster.call_batch(range(16), ONE)
+
+
+async def bad_input_in_batch_while_others_succeed(cluster):
+    await cluster.call_batch([1] * 16, TWO)
+    await bad_input_in_batch(cluster)
+
+
+async def bad_requests_beside_streams_that_deliver(cluster):
+    await cluster.call(1, 1, function=ticks, node=ONE)
+    await trio.sleep(70)
+    await cluster.call(10, 0, "unlisted", function=ticks, node=ONE)
+
+
+async def streams_deliver_until_their_timeout(cluster):
+    await cluster.call(20, 1, function=ticks, timeout=5)
+    await trio.sleep(10)
 
 
 async def only_bad_inputs_but_few(cluster):
@@ -266,6 +380,28 @@ async def callers_cancel_before_timeout(cluster):
     await cluster.call(20, FOREVER, timeout=10, cancel_after=2)
     # Most of these are cancelled while they wait.
     await cluster.call(180, FOREVER, cancel_after=1, every=0.2)
+
+
+async def callers_cancel_behind_long_calls(cluster):
+    await cluster.call(4, FOREVER, every=10)
+    await cluster.call(10, 0.1, cancel_after=0.5)
+    await cluster.call(10, 0.1, timeout=10, cancel_after=0.5)
+    await cluster.call(1, 0.1, timeout=0.5)
+    await trio.sleep(2)
+
+
+async def calls_time_out_behind_burst_of_slow_ones(cluster):
+    await cluster.call(4, 20)
+    await cluster.call(10, 0.1, timeout=1, every=0)
+    await trio.sleep(3)
+
+
+async def worker_starts_long_after_calls_timed_out(cluster):
+    await no_worker_and_calls_time_out(cluster)
+    await trio.sleep(70)
+    await cluster.nursery.start(cluster.workers[0].serve, missing.implement(trio.sleep_forever))
+    await cluster.call(3, function=missing, cancel_after=2)
+    await trio.sleep(3)
 
 
 async def long_calls_and_streams_with_free_slots(cluster):
@@ -300,10 +436,18 @@ async def repaired_worker_passes_its_trial(cluster):
         idle,
         idle_after_outage,
         listed_exceptions,
+        listed_exceptions_that_cannot_be_sent,
+        bad_input_in_batch,
+        bad_input_in_batch_while_others_succeed,
+        bad_requests_beside_streams_that_deliver,
+        streams_deliver_until_their_timeout,
         only_bad_inputs_but_few,
         bad_inputs_between_good_ones,
         some_calls_time_out,
         callers_cancel_before_timeout,
+        callers_cancel_behind_long_calls,
+        calls_time_out_behind_burst_of_slow_ones,
+        worker_starts_long_after_calls_timed_out,
         long_calls_and_streams_with_free_slots,
         readers_leave_streams_early,
         repaired_worker,
