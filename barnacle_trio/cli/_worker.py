@@ -69,7 +69,6 @@ class ModuleWorker:
             if self._program.lifespan is None:
                 await self._run_node(self._program.functions)
             else:
-                self._program.log.step_aside()
                 await self._program.lifespan.run(self._run_in_lifespan, self._shutdown, self._guest)
         finally:
             self._shutdown.request()

@@ -27,7 +27,6 @@ class WorkerLog:
             _EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
         )
         self._handler.addFilter(self._should_print)
-        self._last_resort = logging.lastResort
 
         # `logging.lastResort` would not do: it misses the libraries that have a `NullHandler`.
         remove_before_basic_config(self._handler)
@@ -36,8 +35,6 @@ class WorkerLog:
 
     def configure(self) -> None:
         """Complete what the user's code has configured so far."""
-        if logging.lastResort is self._handler:
-            logging.lastResort = self._last_resort
         logging.root.removeHandler(self._handler)
         if not logging.root.handlers:
             logging.root.addHandler(self._handler)
@@ -45,15 +42,6 @@ class WorkerLog:
         if self._verbosity:
             level = logging.DEBUG if self._verbosity > 1 else logging.INFO
             logging.getLogger(_LIBRARY).setLevel(level)
-
-    def step_aside(self) -> None:
-        """Until the next `configure`, let the user's code find no handler of ours, as at import.
-
-        Records that no handler gets are still printed.
-        """
-        logging.root.removeHandler(self._handler)
-        self._last_resort = logging.lastResort
-        logging.lastResort = self._handler
 
     def ignore_being_alone(self) -> None:
         """Drop that warning. A single worker is normal, since hidden callers are not peers."""
@@ -69,12 +57,9 @@ class WorkerLog:
         ]
         consoles = filter(_is_console, handlers)
         if record.name.partition(".")[0] == _LIBRARY:
-            return not any(
-                record.levelno >= console.level and console.filter(record) for console in consoles
-            )
+            return not any(_accepts(console, record) for console in consoles)
 
-        # The level and the filters of the user's console handler say what they want to see.
-        if any(not django.is_muted(console, record) for console in consoles):
+        if any(_is_in_charge(console, record) for console in consoles):
             return False
         is_handled = any(record.levelno >= handler.level for handler in handlers)
         return record.levelno >= logging.WARNING or not is_handled
@@ -91,6 +76,17 @@ def _is_console(handler: logging.Handler) -> bool:
     rich_handler = getattr(sys.modules.get("rich.logging"), "RichHandler", ())
     prints = isinstance(handler, (logging.StreamHandler, QueueHandler, rich_handler))
     return prints and not isinstance(handler, logging.FileHandler)
+
+
+def _accepts(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    return record.levelno >= handler.level and bool(handler.filter(record))
+
+
+def _is_in_charge(console: logging.Handler, record: logging.LogRecord) -> bool:
+    """Return whether a console's level and filters say what the user wants to see of a record."""
+    if isinstance(console, QueueHandler):  # Its listener may only mail errors.
+        return _accepts(console, record)
+    return not django.is_muted(console, record)
 
 
 class _EscapingFormatter(logging.Formatter):

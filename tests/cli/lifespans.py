@@ -115,11 +115,11 @@ async def with_signal_callback():
 
 @asynccontextmanager
 async def adding_a_handler():
-    app, database, library = map(logging.getLogger, ["app", "db", "lib"])
+    app, library = map(logging.getLogger, ["app", "lib"])
     library.addHandler(logging.NullHandler())
-    database.setLevel("INFO")
-    database.info("connecting")
-    if not app.hasHandlers():
+    library.error("connecting")
+    logging.root.handlers[0].setFormatter(logging.Formatter("root: %(message)s"))
+    if not app.handlers:
         handler = logging.StreamHandler()
         handler.addFilter(lambda record: sys.stderr.write("filtered\n"))
         app.addHandler(handler)

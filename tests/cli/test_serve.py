@@ -372,11 +372,15 @@ async def test_record_is_printed_once(write_modules, tmp_path, setup, call, pref
         ("logging.FileHandler('audit.log')", "setLevel('INFO')", ["placed"]),
         ("logging.FileHandler('audit.log')", "setLevel('ERROR')", ["paid", "placed"]),
         ("logging.NullHandler()", "setLevel('INFO')", ["paid", "placed"]),
+        ("QueueHandler(Queue())", "setLevel('INFO')", []),
+        ("QueueHandler(Queue())", "setLevel('ERROR')", ["paid", "placed"]),
+        ("QueueHandler(Queue())", "addFilter(lambda record: False)", ["placed"]),
     ],
 )
 async def test_handlers_decide_what_is_printed(write_modules, tmp_path, handler, change, printed):
     setup = (
         "from rich.console import Console; from rich.logging import RichHandler; "
+        "from logging.handlers import QueueHandler; from queue import Queue; "
         f"handler = {handler}; handler.{change}; log.addHandler(handler); log.setLevel('INFO')"
     )
     log = await log_of(write_modules, tmp_path, setup, "log.info('order paid')")

@@ -119,11 +119,11 @@ async def test_signal_callback_of_asyncio_runs_as_the_warning_says():
     assert "got SIGTERM" in result.out
 
 
-async def test_lifespan_finds_no_log_handler_of_the_worker():
+async def test_lifespan_sees_the_log_handler_of_the_worker():
     async with serving(served.__name__, *flags("adding_a_handler")) as worker:
         result = await worker.end()
     assert re.fullmatch(
-        r"\d.* INFO db: connecting\nfiltered\nready\nfiltered\nclosing\n\d.* WARNING lib: slow\n",
+        r"\d.* ERROR lib: connecting\nfiltered\nready\nfiltered\nclosing\nroot: slow\n",
         result.err,
     )
 
