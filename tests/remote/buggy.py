@@ -94,3 +94,4 @@ def log_fields() -> None:
     wrap = structlog.stdlib.ProcessorFormatter.wrap_for_formatter
     log = structlog.wrap_logger(logging.getLogger("shop"), processors=[wrap])
     log.warning("working", order=7, unpicklable=lambda: None)
+    logging.getLogger("shop").warning({"order": 8})

@@ -326,7 +326,7 @@ async def test_output_of_a_worker_process_is_immediate_and_has_context(records, 
 
 
 @pytest.mark.slow
-async def test_structlog_formats_the_record_of_a_worker_process(records):
+async def test_only_structlog_gets_a_dict_from_a_worker_process(records):
     structlog = pytest.importorskip(
         "structlog", reason="it needs structlog (pip install structlog)"
     )
@@ -334,9 +334,10 @@ async def test_structlog_formats_the_record_of_a_worker_process(records):
 
     async with open_cluster(log_fields) as (caller, _):
         await caller.run(log_fields)
-        await until(lambda: records)
+        await until(lambda: len(records) == 2)
 
     formatter = structlog.stdlib.ProcessorFormatter(structlog.processors.JSONRenderer())
     fields = json.loads(formatter.format(records[0]))
     assert (fields["event"], fields["order"]) == ("working", 7)
     assert "lambda" in fields["unpicklable"]
+    assert records[1].msg == "{'order': 8}"

@@ -16,8 +16,9 @@ django_advice      the module of Django's ``AppRegistryNotReady``  cli/test_serv
 frames             the frames of `trio.from_thread`, of futures    execution/test_threads.py,
                    and of asyncio's loop                           aio/test_aio.py
 interrupts         the frame in which Trio raises Ctrl-C           node/test_interrupt.py
-logging_config     ``loggerDict``, and replacing ``basicConfig``,  cli/test_serve.py
-                   ``dictConfig`` and ``fileConfig``
+logging_config     ``loggerDict``, and replacing ``basicConfig``,  cli/test_serve.py,
+                   ``dictConfig`` and ``fileConfig``; structlog's  remote/test_error_reports.py
+                   ``_logger`` and ``_name`` on a record
 loop_fallback      the errors that Trio, sniffio, AnyIO and        execution/
                    asyncio raise in a thread without a loop        test_event_loop_fallback.py
 loop_starters      the bytecode for names, attributes and imports  remote/test_decorators.py

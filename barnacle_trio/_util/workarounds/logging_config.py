@@ -1,4 +1,4 @@
-"""Lists the loggers of `logging`, and replaces its functions for configuration."""
+"""Inspects the loggers and records of `logging`, and replaces its functions for configuration."""
 
 from __future__ import annotations
 
@@ -15,6 +15,11 @@ def all_loggers() -> dict[str, logging.Logger]:
         if isinstance(logger, logging.Logger):
             loggers[name] = logger
     return loggers
+
+
+def is_from_structlog(record: logging.LogRecord) -> bool:
+    """Return whether a record is meant for structlog's ``ProcessorFormatter``."""
+    return hasattr(record, "_logger") and hasattr(record, "_name")
 
 
 def remove_before_basic_config(handler: logging.Handler) -> None:
