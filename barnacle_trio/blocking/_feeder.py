@@ -20,6 +20,7 @@ from barnacle_trio._remote.call import Call
 from barnacle_trio._remote.caller import Caller
 from barnacle_trio._remote.many import CallFeeder, open_calls
 from barnacle_trio._remote.protocol import ARGS
+from barnacle_trio._util import propagation
 from barnacle_trio.etf._terms import Encoded
 from ._operation import ItemIterator, Loop, Operation, ReadAhead, iterate_blocking
 
@@ -70,22 +71,32 @@ class _ArgumentReader:
     def __init__(self, arguments: Iterator[Any], context: Context) -> None:
         self._arguments = arguments
         self._context = context
-        # These stay, because setting a variable to the value that it already has leaves no trace.
-        self._set_by_iterator: set[ContextVar[Any]] = set()
+        self._set_by_iterator: dict[ContextVar[Any], Any] = {}
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> tuple[Any, Context]:
+        # Setting a variable to the object that it holds leaves no trace, so it gets an equal copy.
+        copied = set()
+        for variable in propagation.variables:
+            if type(text := variable.get(None)) is str and len(text) > 1:  # Shorter are singletons.
+                variable.set(text[0] + text[1:])
+                copied.add(variable)
+
         before = copy_context()
         argument = next(self._arguments)
 
-        context = self._context.copy()
+        earlier, self._set_by_iterator = self._set_by_iterator, {}
         for variable, value in copy_context().items():
             if variable not in before or before[variable] is not value:
-                self._set_by_iterator.add(variable)
-            if variable in self._set_by_iterator:
-                context.run(variable.set, value)
+                self._set_by_iterator[variable] = value
+            elif variable in earlier:  # Without a copy, the iterator may have set this value too.
+                self._set_by_iterator[variable] = earlier[variable] if variable in copied else value
+
+        context = self._context.copy()
+        for variable, value in self._set_by_iterator.items():
+            context.run(variable.set, value)
         return argument, context
 
 
@@ -93,21 +104,17 @@ class _UnconvertedJob(Job[Any]):
     """A finished call whose result has not been converted to a Python value yet."""
 
     # Up to 1,000 of these wait. A `partial` for each would keep the garbage collector busy.
-    __slots__ = ("_feeder", "_job")
+    __slots__ = ("feeder", "job")
 
-    def __init__(self, feeder: CallFeeder, job: PendingJob, result: Job[Any]) -> None:
-        self._feeder = feeder
-        self._job = job
-        self._result = result
-
-    def convert(self) -> Job[Any]:
-        """End the call, and return the real `Job`. The caller's thread calls this."""
-        return CallFeeder._end_call(self._feeder, self._job, self._result)
+    def __init__(self, feeder: _ThreadFeeder, job: PendingJob, result: Job[Any]) -> None:
+        super().__init__(job.argument, result)
+        self.feeder = feeder
+        self.job = job
 
 
 class _Jobs(ItemIterator[Job[Any]]):
     def _load(self, value: Job[Any]) -> Job[Any]:
-        return value.convert() if type(value) is _UnconvertedJob else value
+        return value.feeder.convert(value) if type(value) is _UnconvertedJob else value
 
 
 class _ThreadFeeder(CallFeeder):
@@ -177,6 +184,10 @@ class _ThreadFeeder(CallFeeder):
             await self._waiter.park()
 
     # -- in the caller's thread -------------------------------------------------------------------
+
+    def convert(self, finished: _UnconvertedJob) -> Job[Any]:
+        """End a call, and return the real `Job`."""
+        return super()._end_call(finished.job, finished.result)
 
     def _read_batch(self, arguments: _ArgumentReader, count: int) -> None:
         deadline = perf_counter() + MAX_READ_SECONDS

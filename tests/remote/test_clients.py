@@ -398,6 +398,25 @@ async def test_run_many_sends_context_variables_that_its_iterable_sets(client, p
 
 
 @in_each_client
+async def test_run_many_sends_what_its_iterable_set_last(client, propagated):
+    @remote(max_concurrent=1)
+    async def seen(row: str) -> str:
+        return propagated.get()
+
+    def rows():
+        yield from ["-"] * 10
+        for row in "bob", "ann", "bob":  # The body has just set "bob".
+            propagated.set(row)
+            yield from [row] * 10
+
+    client.serve(seen)
+    async with client.run_many(seen, rows()) as done:
+        async for job in done:
+            assert job.result == job.argument
+            propagated.set("bob")
+
+
+@in_each_client
 async def test_function_runs_in_its_worker_with_the_context_of_serve(client):
     async def describe(argument: int) -> str:
         await anyio.lowlevel.checkpoint()
