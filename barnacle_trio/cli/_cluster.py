@@ -14,7 +14,7 @@ from barnacle_trio.blocking import ClusterUnreachable
 from barnacle_trio.blocking._session import ClientSettings, open_session
 from barnacle_trio.strategies._spec import parse_words, strategy_words
 from ._console import CommandError
-from ._options import COMMAND_PREFIX, ConnectOptions, choose_local_host
+from ._options import COMMAND_PREFIX, ConnectOptions
 
 # Seconds. Strategies that listen for heartbeats need about 5 for their first result.
 DISCOVERY_TIMEOUT = 10.0
@@ -44,13 +44,15 @@ async def open_cluster(
         strategy, default_timeout = local_epmd(), DIAL_TIMEOUT
 
     tls = connection.tls.options() or _tls_from_variables()
+    cookie = await connection.cookie.find(required=True)
+    timeout = connect_timeout or default_timeout
     settings = ClientSettings(
         strategy=strategy,
-        cookie=await connection.cookie.find(required=True),
-        host=None if peer is None else await choose_local_host(peer.host, tls),
+        cookie=cookie,
+        host=None if peer is None else await connection.choose_host(peer, tls, cookie, timeout),
         tls=tls,
         epmd=None if connection.fixed_port is None else FixedPort(connection.fixed_port),
-        connect_timeout=connect_timeout or default_timeout,
+        connect_timeout=timeout,
         max_message=max_message,
         name_prefix=COMMAND_PREFIX,
     )

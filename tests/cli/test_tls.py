@@ -48,13 +48,21 @@ async def test_host_with_unusual_certificates(lab):
 
 
 @pytest.mark.slow
-async def test_commands_with_a_certificate_for_a_host_name(lab, nursery):
+@pytest.mark.parametrize(("check_name", "allow"), [("host", ["*"]), ("any", ["*@127.0.0.1"])])
+async def test_commands_with_a_certificate_for_a_host_name(lab, nursery, check_name, allow):
     flags = tls_flags(lab.options("ops.example", file="ops"))
-    async with open_node(unique("worker"), cookie=COOKIE, tls=lab.options()) as worker:
+    tls = lab.options(check_name=check_name)
+    async with open_node(unique("worker"), cookie=COOKIE, tls=tls, allow=allow) as worker:
         await nursery.start(worker.serve, nap)
         for words in "ping", "status", "doctor", "functions", "call nap 0 --node":
             result = await barnacle(*words.split(), worker.name, *flags)
             assert (result.code, result.err) == (0, ""), result
+
+
+async def test_wrong_cookie_is_not_blamed_on_the_host_name(lab):
+    flags = tls_flags(lab.options("ops.example", file="ops"))
+    async with open_node(unique("worker"), cookie="other", tls=lab.options()) as worker:
+        assert "cookie" in (await barnacle("ping", worker.name, *flags)).err
 
 
 async def test_doctor_warns_of_both_certificates(lab):
