@@ -19,6 +19,7 @@ from barnacle_trio._util.environment import read_variable
 logger = logging.getLogger("barnacle_trio.cli")
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
+_CACHE_ATTRIBUTES = ("default_timeout", "key_func", "key_prefix", "version")
 
 _this_thread = threading.local()
 _idle_caches: list[dict[str, Any]] = []  # The backends, by alias, of calls that have ended.
@@ -96,6 +97,7 @@ def _borrow_caches() -> Iterator[None]:
     Django stores them in a context variable. So each call would create its own, or share those of
     the import with other threads. They outlive threads, because a Redis backend cannot be closed.
     """
+    import asgiref
     from django.core.cache import caches
 
     try:
@@ -103,10 +105,14 @@ def _borrow_caches() -> Iterator[None]:
     except IndexError:
         backends = {}
 
-    for alias in caches if _has_settings() else ():
+    # With asgiref 3.8, a call would also replace the backends of the other calls.
+    can_replace = _has_settings() and not asgiref.__version__.startswith("3.8.")
+    for alias in caches if can_replace else ():
         with suppress(Exception):  # Only a function that uses a misconfigured cache should fail.
             if alias not in backends:
                 backends[alias] = caches.create_connection(alias)
+                for name in _CACHE_ATTRIBUTES:  # The import may have changed them.
+                    setattr(backends[alias], name, getattr(caches[alias], name))
             caches[alias] = backends[alias]
     try:
         yield

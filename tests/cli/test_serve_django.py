@@ -112,6 +112,35 @@ async def test_bursts_hold_no_more_connections_than_threads(server, caller, tmp_
         assert worker.err == ""
 
 
+INHERITED_CACHE = """
+import contextvars, sys
+import asgiref
+from django.conf import settings
+from django.core.cache import cache, caches
+from barnacle_trio.cli._django import fresh_connections
+
+asgiref.__version__ = sys.argv[1]
+settings.configure()
+cache.key_prefix = "shop"
+at_import = caches["default"]
+
+def call():
+    with fresh_connections():
+        print(cache.key_prefix, caches["default"] is at_import)
+
+contextvars.copy_context().run(call)
+"""
+
+
+@pytest.mark.parametrize(("version", "is_shared"), [("3.8.1", True), ("3.11.0", False)])
+async def test_cache_of_the_import_with_a_fake_asgiref_version(version, is_shared):
+    require_modules("django")
+    result = await trio.run_process(
+        [sys.executable, "-c", INHERITED_CACHE, version], capture_stdout=True
+    )
+    assert result.stdout.decode().split() == ["shop", str(is_shared)]
+
+
 async def test_documented_decorator(server, tmp_path):
     [block] = [block for block in blocks("py") if "def fresh_connections" in block.text]
     script = tmp_path / "worker.py"
