@@ -324,7 +324,8 @@ class Signature:
             name, equals, _value = word.decode(errors="replace").partition("=")
             if equals:
                 unknown.append((name, index))
-        unknown += [(name, None) for name in keywords if name not in self._keywords]
+        if self._extra_keywords is None:
+            unknown += [(name, None) for name in keywords if name not in self._keywords]
 
         candidates = [name for name in self._keywords if name not in keywords]
         for name, word_index in unknown:

@@ -232,7 +232,6 @@ def bind_to_purge(*words):
     ("words", "meant"),
     [
         (["dry-run=true"], "dry_run"),
-        (["DryRun=true"], "dry_run"),
         (["dry-run=true", "prefix=a"], "dry_run"),
         (["out-dir=b"], "out_dir"),
         (["a", "out-dir=b"], "out_dir"),
@@ -241,6 +240,13 @@ def bind_to_purge(*words):
 def test_misspelled_parameter_is_refused(words, meant):
     with pytest.raises(TypeError, match=f"write {meant}="):
         bind_to_purge(*words)
+
+
+def test_misspelled_keyword_is_refused_without_kwargs():
+    def clean(*, dry_run: bool = False): ...
+
+    with pytest.raises(TypeError, match="write dry_run="):
+        signature.Signature(clean, "clean", "elixir").load_request(send("DryRun=true"))
 
 
 @pytest.mark.parametrize(
@@ -252,9 +258,10 @@ def test_misspelled_parameter_is_refused(words, meant):
         (["dry-run=true", "dry_run=false"], (["dry-run=true"], {"dry_run": False})),
         (["out-dir=a", "b"], (["out-dir=a", "b"], {})),
         (["a", "PREFIX=b"], (["a"], {"PREFIX": "b"})),
+        (["Prefix=b"], ([], {"Prefix": "b"})),
     ],
 )
-def test_word_that_resembles_no_omitted_parameter_is_passed(words, expected):
+def test_other_words_are_passed(words, expected):
     assert bind_to_purge(*words) == expected
 
 
