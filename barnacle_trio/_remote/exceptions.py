@@ -286,17 +286,23 @@ def _with_message(error: Exception, values: dict[str, Any], message: str) -> Exc
     """
     if str(error) == message:
         return error
-    if not error.args and type(error).__str__ is BaseException.__str__:
-        object.__setattr__(error, "args", (message,))
-        return error
-    if _needs_exact_class(type(error)):
+
+    cls = type(error)
+    can_use_args = not error.args and cls.__str__ is BaseException.__str__
+    if _needs_exact_class(cls):
         vars(error)["__notes__"] = [printable(message)]  # `add_note` fails for a frozen dataclass.
+        # Unpickling passes ``args`` to ``__init__``, which only the built-in one surely accepts.
+        if can_use_args and not inspect.isfunction(cls.__init__):
+            object.__setattr__(error, "args", (message,))
+        return error
+    if can_use_args:
+        object.__setattr__(error, "args", (message,))
         return error
 
     # The arguments stay as they were raised, so only a subclass can change the message.
     with suppress(Exception):  # The class may refuse subclasses.
         attributes = vars(error) | values | {_MESSAGE_ATTRIBUTE: message}
-        return _create_with_message(type(error), error.args, attributes)
+        return _create_with_message(cls, error.args, attributes)
     return error
 
 

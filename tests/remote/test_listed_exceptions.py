@@ -159,7 +159,22 @@ async def test_class_with_a_registry_and_no_arguments_shows_the_message():
 
     arrived = await send(QuotaError(), Refused)
     assert (type(arrived), str(arrived)) == (Refused, "quota used up")
+    assert notes(arrived) == "quota used up"
     assert Registered.by_name["Refused"] is Refused
+
+
+class Gone(Registered):
+    def __init__(self):
+        super().__init__()
+
+
+async def test_class_with_a_registry_and_no_parameters_can_be_pickled():
+    class Deleted(Gone):
+        def __str__(self):
+            return "it is gone"
+
+    copy = pickle.loads(pickle.dumps(await send(Deleted(), Gone)))  # noqa: S301
+    assert (type(copy), notes(copy)) == (Gone, "it is gone")
 
 
 class Account(pydantic.BaseModel):
