@@ -30,8 +30,9 @@ NameCheck: TypeAlias = Literal["host", "any"] | Callable[[NodeName, Mapping[str,
 
 FilePath: TypeAlias = str | Path
 
-# The shortest key has 64 characters in Base64. `Path` removes some of its slashes.
-_BASE64_RUN = re.compile(r"[A-Za-z0-9+/]{56,}")
+# The dashes of PEM, the same in Base64, or the body of a key. That begins with an ASN.1 sequence,
+# and has at least 64 characters, of which `Path` removes some slashes.
+_KEY_TEXT = re.compile(r"-----(BEGIN|END)|LS0t|(?<![A-Za-z0-9/])M[C-I][A-Za-z0-9+/]{54}")
 
 
 @dataclass(frozen=True)
@@ -110,9 +111,7 @@ class TlsOptions:
 def check_not_content(name: str, path: FilePath | None) -> None:
     """Refuse PEM or Base64 text as a path, since an error about the file would reveal a key."""
     text = str(path)
-    is_base64 = _BASE64_RUN.search(text) and not text.islower() and not Path(text).suffix
-    is_encoded = is_base64 or "-----BEGIN" in text
-    if is_encoded and not os.path.exists(text):  # noqa: PTH110 - `Path` raises for a long name
+    if _KEY_TEXT.search(text) and not os.path.exists(text):  # noqa: PTH110 - `Path` may raise
         raise ConfigurationError(f"{name} must be the path of a PEM file, not its content")
 
 

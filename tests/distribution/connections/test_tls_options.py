@@ -272,8 +272,10 @@ async def test_password_with_a_line_end_or_quotes(tmp_path, actual, given):
         lambda text: text.partition("\n")[2],
         lambda text: "".join(text.splitlines()[1:-1]),
         lambda text: base64.encodebytes(text.encode()).decode(),
+        lambda text: f"tls.key: {base64.b64encode(text.encode()).decode()}",
+        lambda text: base64.b64encode(f"\n{text}".encode()).decode() + ".pem",
     ],
-    ids=["PEM", "no first line", "only the body", "Base64"],
+    ids=["PEM", "no first line", "only the body", "Base64", "YAML", "shifted Base64"],
 )
 def test_key_in_place_of_its_path(tmp_path, rewrite, kind):
     key = kind(rewrite(Lab(tmp_path).options().key.read_text()))
@@ -283,9 +285,9 @@ def test_key_in_place_of_its_path(tmp_path, rewrite, kind):
 
 
 def test_long_path_is_not_mistaken_for_a_key(tmp_path):
-    existing = tmp_path / ("Key" * 20)
+    existing = tmp_path / "LS0t"
     existing.touch()
-    for path in existing, f"{existing}2.pem", "/run/secrets" * 6:
+    for path in existing, tmp_path / ("Key" * 20), "/run/MDM/Secrets" * 6, "MyCompany/" * 6:
         assert TlsOptions("node.pem", path, "ca.pem").key == path
 
 
