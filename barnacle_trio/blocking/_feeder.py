@@ -20,7 +20,6 @@ from barnacle_trio._remote.call import Call
 from barnacle_trio._remote.caller import Caller
 from barnacle_trio._remote.many import CallFeeder, open_calls
 from barnacle_trio._remote.protocol import ARGS
-from barnacle_trio._util import propagation
 from barnacle_trio.etf._terms import Encoded
 from ._operation import ItemIterator, Loop, Operation, ReadAhead, iterate_blocking
 
@@ -77,23 +76,25 @@ class _ArgumentReader:
         return self
 
     def __next__(self) -> tuple[Any, Context]:
-        # Setting a variable to the object that it holds leaves no trace, so it gets an equal copy.
-        copied = set()
-        for variable in propagation.variables:
-            if type(text := variable.get(None)) is str and len(text) > 1:  # Shorter are singletons.
-                variable.set(text[0] + text[1:])
-                copied.add(variable)
-
+        # The iterator gets its own values back. Otherwise, if it set the value that the body has
+        # just set, that would look the same as if it had set nothing.
+        tokens = [variable.set(value) for variable, value in self._set_by_iterator.items()]
         before = copy_context()
-        argument = next(self._arguments)
+        try:
+            argument = next(self._arguments)
+        finally:
+            after = copy_context()
+            for token in tokens:
+                if token.var in after and after[token.var] is before[token.var]:
+                    token.var.reset(token)
 
-        earlier, self._set_by_iterator = self._set_by_iterator, {}
-        for variable, value in copy_context().items():
-            if variable not in before or before[variable] is not value:
-                self._set_by_iterator[variable] = value
-            elif variable in earlier:  # Without a copy, the iterator may have set this value too.
-                self._set_by_iterator[variable] = earlier[variable] if variable in copied else value
-
+        self._set_by_iterator = {
+            variable: value
+            for variable, value in after.items()
+            if variable in self._set_by_iterator
+            or variable not in before
+            or before[variable] is not value
+        }
         context = self._context.copy()
         for variable, value in self._set_by_iterator.items():
             context.run(variable.set, value)

@@ -405,7 +405,7 @@ async def test_run_many_sends_what_its_iterable_set_last(client, propagated):
 
     def rows():
         yield from ["-"] * 10
-        for row in "bob", "ann", "bob":  # The body has just set "bob".
+        for row in "ann", "bob", "ann":  # The body has just set "bob".
             propagated.set(row)
             yield from [row] * 10
 
