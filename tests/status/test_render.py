@@ -144,7 +144,7 @@ def test_text_matches_the_docs():
     reason = "it closed the connection, most likely because the cookies differ"
     cookie = model.PeerError("CookieRejected", reason, NOW)
     peers = [
-        peer("billing@10.0.3.12", "refused", 840, error=cookie, next_dial_in_s=360),
+        peer("billing@10.0.3.12", "refused", 840, error=cookie, next_dial_in_s=48),
         peer("mail@10.0.4.9", "away", 412, reason="silent", others=model.PeerVisibility(8, 0)),
         peer("search-1@10.0.3.21", "slow", 180, answer_s=1.8, waiting_bytes=626_688),
         peer("search-2@10.0.4.22", "unlisted", 41, prune_in_s=19),
