@@ -21,6 +21,7 @@ from barnacle_trio import (
 )
 from barnacle_trio._util.matching import matcher
 from barnacle_trio._util.sockets import is_own_address, resolve_host
+from barnacle_trio.distribution._connections import tcp
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.process import until
@@ -170,15 +171,44 @@ async def test_node_waits_for_its_address(monkeypatch, caplog):
         assert "no address 127.0.0.1 yet: waiting" in caplog.text
 
 
-async def test_local_nodes_with_different_hosts(monkeypatch):
-    monkeypatch.setattr(socket, "gethostname", lambda: "laptop.invalid")
+def set_host_name(monkeypatch, address):
+    """Name this machine ``laptop``, which resolves to ``address``, if there is one."""
+    real_getaddrinfo = socket.getaddrinfo
+
+    def getaddrinfo(host, port, family=0, type=0, proto=0, flags=0):  # noqa: A002
+        if host in ("laptop", b"laptop"):
+            host = address or "laptop.invalid"
+        return real_getaddrinfo(host, port, family, type, proto, flags)
+
+    monkeypatch.setattr(socket, "gethostname", lambda: "laptop")
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
+@pytest.mark.parametrize(
+    "address", [None, "127.0.0.1", pytest.param("127.0.0.7", marks=needs_loopback_addresses)]
+)
+async def test_local_nodes_with_different_hosts(monkeypatch, address):
+    set_host_name(monkeypatch, address)
     peer = unique("peer")
     async with (
         open_node(peer, cookie=COOKIE),
         open_node(DYNAMIC_NAME, cookie=COOKIE) as node,
         open_barnacle(local_epmd(), node) as barnacle,
     ):
-        assert await barnacle.wait_for_nodes(1) == {peer}
+        assert (await barnacle.refresh()).nodes == {peer}
+        assert node.name.host == "laptop"
+
+
+@needs_loopback_addresses
+async def test_host_of_another_machine_never_leads_to_loopback(monkeypatch):
+    set_host_name(monkeypatch, "127.0.0.7")
+    monkeypatch.setattr(tcp, "is_own_address", lambda _: False)
+    async with (
+        open_node(unique("peer"), cookie=COOKIE) as peer,
+        open_node(DYNAMIC_NAME, cookie=COOKIE) as node,
+        open_barnacle(epmd([f"{peer.name.basename}@laptop"]), node) as barnacle,
+    ):
+        assert not (await barnacle.refresh()).nodes
 
 
 @pytest.mark.parametrize(
