@@ -12,7 +12,7 @@ from typing import Any
 from barnacle_trio._formatting import one_line
 from barnacle_trio._status.conditions import STUCK_CALL_PREFIX
 from barnacle_trio._status.render import MAX_LINE_LENGTH
-from .report import MAX_TEXT_CHARS
+from .report import MAX_SIGNATURE_CHARS
 
 MAX_NAME_WIDTH = 40
 MAX_PAGE_FINDINGS = 5
@@ -114,7 +114,7 @@ def add_to_snapshot(snapshot: dict[str, Any], table: dict[str, Any]) -> dict[str
     rows = [
         {
             "name": one_line(row["name"]),
-            "signature": one_line(row["signature"] or " ", MAX_TEXT_CHARS),
+            "signature": one_line(row["signature"] or " ", MAX_SIGNATURE_CHARS),
             "workers": list(row["workers"]),
             "cells": _cells(row),
             "problems": [problem["kind"] for problem in row["problems"]],

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from .counters import BUCKET_BOUNDS
 
 MAX_FUNCTIONS = 2000  # In a report, and in the table.
-MAX_TEXT_CHARS = 500
+MAX_TEXT_CHARS = 1000  # The description of a deadlock has two paths before its remedy.
+MAX_SIGNATURE_CHARS = 500  # Signatures are compared, so every release must cut them alike.
 MAX_PROBLEMS = 10  # Of one function on one node.
 MAX_NUMBER = 10**15
 # A worker counts as failing after this many errors in a row, if another one has had a success in

@@ -26,7 +26,7 @@ from barnacle_trio._function_table.counters import (
 from barnacle_trio._function_table.outages import MIN_STALL_SECONDS
 from barnacle_trio._function_table.report import (
     MAX_NUMBER,
-    MAX_TEXT_CHARS,
+    MAX_SIGNATURE_CHARS,
     SUCCESS_LIFETIME,
     Activity,
     Declared,
@@ -69,7 +69,7 @@ class FunctionStatistics:
         Yields the observer to which the function's worker must report its jobs.
         """
         name = definition.name
-        signature = definition.signature.text.removeprefix(definition.label)[:MAX_TEXT_CHARS]
+        signature = definition.signature.text.removeprefix(definition.label)[:MAX_SIGNATURE_CHARS]
         declared = Declared(name, signature, slots)
         running = self._host.executors.running
         self.served[name] = ServedFunction(declared, batch, self.counters[name], running)

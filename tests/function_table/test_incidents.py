@@ -291,7 +291,7 @@ INCIDENTS = {
     all_slots_hang_and_calls_are_shed: (TIMING_OUT, rf"work: \d+ {TIMED_OUT}: {HANGING}"),
     all_slots_are_stuck: (
         "Calls of stubborn are waiting too long; cancelled calls of stubborn are stuck",
-        rf"stubborn: 15 calls are waiting, .*: {STALLED}, in stubborn \S+\n! .*2 calls are stuck",
+        rf"stubborn: 15 calls are waiting, .*: {STALLED}, in stubborn .+\n! .*2 calls are stuck",
     ),
     too_few_workers: (WAITING, ADD_WORKERS),
     too_few_workers_for_long_calls: (WAITING, ADD_WORKERS),

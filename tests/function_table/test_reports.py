@@ -29,6 +29,13 @@ def test_report_survives_encoding():
     assert decode_report(short, {REPORT.digest: [EMBED]}, 10) == REPORT
 
 
+def test_problem_with_long_paths_keeps_its_end():
+    text = f"a call in {'/folder' * 40} waits for one in {'/folder' * 40}: raise max_concurrent"
+    report = Report.create([EMBED], [BUSY._replace(problems=[("deadlock", text)])], [])
+    received = decode_report(encode_report(report, with_declared=True), {}, 10)
+    assert render_table(merge({"w@h": received}, {}))[-1].endswith(text)
+
+
 @pytest.mark.parametrize(
     "change",
     [
