@@ -34,6 +34,8 @@ MAX_POOL_SIZE: Final = 128
 # The number of adapters that start immediately. If a peer has a larger pool, its messages to the
 # extra groups are lost until `_grow_pool` has joined them.
 INITIAL_POOL_SIZE: Final = 16
+# Seconds between two checks whether a subscriber that has lost messages has caught up.
+MISSED_CHECK_INTERVAL: Final = 0.5
 
 _FORWARD = Atom("forward_to_local")
 # Each message names a dispatcher: the Elixir module to which the receiving adapter passes it. The
@@ -53,25 +55,46 @@ class MissedMessages:
 @dataclass(slots=True, eq=False)
 class _Subscription:
     channel: trio.MemorySendChannel[Any]
+    limit: int  # The channel has one more slot, so that `close` can report the last drops.
     missed: int = 0
+    is_watched: bool = False  # whether a task runs `watch`
+
+    @property
+    def free_slots(self) -> int:
+        return self.limit - self.channel.statistics().current_buffer_used
 
     def put(self, message: Any) -> bool:
         """Queue a message for the subscriber, or drop it if the buffer is full.
 
         Returns False only for the first of several consecutive drops, so that it is logged once.
         """
-        statistics = self.channel.statistics()
-        free_slots = int(statistics.max_buffer_size) - statistics.current_buffer_used
         needed_slots = 2 if self.missed else 1  # MissedMessages takes a slot too
-        if free_slots < needed_slots:
+        if self.free_slots < needed_slots:
             self.missed += 1
             return self.missed > 1
 
         if self.missed:
-            self.channel.send_nowait(MissedMessages(self.missed))
-            self.missed = 0
+            self._send_missed()
         self.channel.send_nowait(message)
         return True
+
+    async def watch(self) -> None:
+        """Report the drops once the buffer has capacity, because no further message may come."""
+        while self.missed:
+            await trio.sleep(MISSED_CHECK_INTERVAL)
+            if self.missed and self.free_slots > 0:
+                self._send_missed()
+        self.is_watched = False
+
+    def close(self) -> None:
+        if self.missed:
+            self._send_missed()
+        self.channel.close()
+
+    def _send_missed(self) -> None:
+        count, self.missed = self.missed, 0
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # It has no reader.
+            self.channel.send_nowait(MissedMessages(count))
 
 
 class PubSub:
@@ -82,6 +105,7 @@ class PubSub:
         self._node = node
         self._subscriptions: dict[str, list[_Subscription]] = {}
         self._log = RateLimitedLogger(logger)
+        self._nursery: trio.Nursery | None = None  # `open_pubsub` sets it.
         self._closed = False
         self._warned_no_peers = False
 
@@ -104,8 +128,9 @@ class PubSub:
 
         Args:
           topic: the name of the topic.
-          max_buffer_size: the maximum number of unread messages. Further messages are dropped, and
-            a `MissedMessages` with their count precedes the next message that fits.
+          max_buffer_size: the maximum number of unread messages. Further messages are dropped. A
+            `MissedMessages` with their count takes their place, at the latest a second after the
+            subscriber has caught up.
 
         Raises:
           ConfigurationError: ``topic`` is not a `str`, or ``max_buffer_size`` is less than 2.
@@ -115,13 +140,14 @@ class PubSub:
         check_count("max_buffer_size", max_buffer_size, minimum=2)
         await trio.lowlevel.checkpoint()
 
-        send, receive = trio.open_memory_channel[Any](max_buffer_size)
-        subscription = _Subscription(send)
+        send, receive = trio.open_memory_channel[Any](max_buffer_size + 1)
+        subscription = _Subscription(send, max_buffer_size)
         self._subscriptions.setdefault(topic, []).append(subscription)
         try:
-            with send, receive:
+            with receive:
                 yield receive
         finally:
+            subscription.close()
             subscriptions = self._subscriptions[topic]
             subscriptions.remove(subscription)
             if not subscriptions:
@@ -255,13 +281,16 @@ class PubSub:
                 self._log.warning(
                     "a subscriber of %s is too slow: dropping messages", safe_repr(topic)
                 )
+                if self._nursery is not None and not (subscription.is_watched or self._closed):
+                    subscription.is_watched = True
+                    self._nursery.start_soon(subscription.watch)
 
     def close(self) -> None:
         """End all subscriptions."""
         self._closed = True
         for subscriptions in self._subscriptions.values():
             for subscription in subscriptions:
-                subscription.channel.close()
+                subscription.close()
 
 
 @asynccontextmanager
@@ -300,6 +329,7 @@ async def open_pubsub(node: Node, name: str, *, pool_size: int = 1) -> AsyncGene
         stack.callback(pubsub.close)
 
         nursery = await stack.enter_async_context(open_background("open_pubsub", NodeCrashed))
+        pubsub._nursery = nursery
         nursery.start_soon(_serve, pubsub, node, adapters)
         yield pubsub
 

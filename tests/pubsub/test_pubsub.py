@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import (
     Atom,
@@ -255,6 +256,63 @@ async def test_slow_subscriber_misses_messages(pubsubs, autojump_clock, caplog):
         assert await receive_many(slow, 2) == [MissedMessages(7), 10]
         assert await receive_many(fast, 11) == list(range(11))
     assert len([record for record in caplog.records if "too slow" in record.getMessage()]) == 1
+
+
+async def test_end_of_burst_is_reported_without_later_message(pubsubs, autojump_clock):
+    local, _remote = pubsubs
+    async with local.subscribe("t", max_buffer_size=3) as messages:
+        await trio.sleep(5)
+        tasks = trio.lowlevel.current_statistics().tasks_living
+        for _burst in range(2):
+            for number in range(10):
+                await local.broadcast("t", number)
+            await trio.sleep(60)
+            with trio.fail_after(1):
+                assert await receive_many(messages, 4) == [0, 1, 2, MissedMessages(7)]
+            await wait_all_tasks_blocked()
+            assert trio.lowlevel.current_statistics().tasks_living == tasks
+
+
+async def test_subscriber_that_stays_slow_can_account_for_all_messages(pubsubs, autojump_clock):
+    async def publish():
+        for number in range(500):
+            await local.broadcast("t", number)
+            await trio.sleep(0.01)
+
+    local, _remote = pubsubs
+    async with local.subscribe("t", max_buffer_size=2) as messages, trio.open_nursery() as nursery:
+        nursery.start_soon(publish)
+        expected = 0
+        while expected < 500:
+            with trio.fail_after(1):
+                message = await messages.receive()
+            assert message == expected or isinstance(message, MissedMessages)
+            expected += message.count if isinstance(message, MissedMessages) else 1
+            await trio.sleep(0.07)
+    assert expected == 500
+
+
+async def test_drops_are_reported_when_node_drains(single_node):
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t", max_buffer_size=2) as messages,
+    ):
+        for number in range(5):
+            await pubsub.broadcast("t", number)
+        await single_node.drain(0)
+        assert [message async for message in messages] == [0, 1, MissedMessages(3)]
+
+
+async def test_error_leaves_slow_subscription_unwrapped(single_node):
+    async def fall_behind():
+        async with pubsub.subscribe("t", max_buffer_size=2):
+            for number in range(5):
+                await pubsub.broadcast("t", number)
+            raise KeyError
+
+    async with open_pubsub(single_node, NAME) as pubsub:
+        with pytest.raises(KeyError):
+            await fall_behind()
 
 
 async def test_unknown_name_warns_once(a, b, caplog):
