@@ -131,13 +131,13 @@ class RestartTracker:
         """Go back to the shortest delay. Earlier crashes still count towards the limit."""
         self._consecutive_crashes = 0
 
-    def limit_error(self, *, counts_returns: bool = False) -> BarnacleCrashed:
+    def limit_error(self, *, counts_returns: bool = False, advice: str = "") -> BarnacleCrashed:
         """Return the error for giving up. ``counts_returns`` is true for a permanent task."""
         limit = self._policy.max_restarts
         what = (
             f"ended more than {limit} times" if counts_returns else f"had more than {limit} crashes"
         )
-        return BarnacleCrashed(f"{self.name} {what} within {self._policy.within:g} s")
+        return BarnacleCrashed(f"{self.name} {what} within {self._policy.within:g} s{advice}")
 
     def _warn_that_limit_is_unreachable(self, duration: float) -> None:
         logger.warning(

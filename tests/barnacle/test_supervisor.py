@@ -155,10 +155,9 @@ async def test_restarts_are_logged(autojump_clock, caplog):
     caplog.set_level(logging.ERROR)
     await supervise_for(10, Child(error=ValueError("bug"), crashes=1))
     await supervise_for(10, Child(crashes=1), restart_policy=UNLIMITED)
-    assert caplog.messages == [
-        "[child0] crashed; restarting immediately",
-        "[child0] ended; restarting in 0.1 s",
-    ]
+    crashed, ended = caplog.messages
+    assert crashed == "[child0] crashed; restarting immediately"
+    assert ended.startswith("[child0] ended; restarting in 0.1 s. ")
     assert [bool(record.exc_info) for record in caplog.records] == [True, False]
 
 
@@ -330,3 +329,22 @@ async def test_exit_is_not_wrapped(autojump_clock, caplog):
         await supervise_for(10, fail_in_cleanup, Child(error=SystemExit(3)))
     assert caught.value.code == 3
     assert "could not flush" in caplog.text
+
+
+@pytest.mark.parametrize("restart_error", [None, trio.ClosedResourceError()])
+async def test_advice_for_child_that_returned(restart_error, autojump_clock, caplog):
+    async def serve(*, task_status):
+        task_status.started()
+        await trio.lowlevel.checkpoint()
+        if caplog.records and restart_error:
+            raise restart_error
+
+    with pytest.raises(BarnacleCrashed, match='restart="transient"'):
+        await supervise(ChildSpec("serve", serve))
+    assert 'restart="transient"' in caplog.messages[0]
+
+
+async def test_no_advice_to_child_that_only_crashed(autojump_clock, caplog):
+    with pytest.raises(BarnacleCrashed) as caught:
+        await supervise_for(60, Child(error=KeyError()))
+    assert "transient" not in f"{caught.value} {caplog.messages}"
