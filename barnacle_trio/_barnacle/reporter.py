@@ -36,7 +36,8 @@ DISCOVERY_EVENTS = {
 }
 MULTICAST_HINT = (
     "If nodes run on other hosts, their packets do not arrive here: many networks, "
-    "including those of most clouds, do not forward multicast. "
+    "including those of most clouds, do not forward multicast. If this host has several "
+    "interfaces, choose the one that leads to them with interface=. "
 )
 
 
@@ -47,7 +48,7 @@ class RoundStats:
     rounds: Counter[AnswerKind] = field(default_factory=Counter)
     answer: AnswerKind | None = None  # of the last round
     last_error: Exception | None = None
-    last_success: Timestamp | None = None  # the last complete or partial result
+    last_success: Timestamp | None = None  # the last complete result, or partial one with nodes
     failing_since: Timestamp | None = None
     refreshes: int = 0
     last_refresh: float | None = None
@@ -172,7 +173,10 @@ class Reporter:
         stats.rounds[answer] += 1
         stats.answer = answer
         stats.last_error = error
-        if answer == "failed":
+        # If the parts of a strategy that work find no node at all, they must not hide the others.
+        is_expected = isinstance(error, DiscoveryWarmingUp)
+        is_empty = isinstance(error, DiscoveryError) and not error.partial and not is_expected
+        if answer == "failed" or is_empty:
             stats.failing_since = stats.failing_since or self._journal.now()
         else:
             stats.failing_since = None

@@ -13,6 +13,7 @@ import trio
 
 from barnacle_trio import (
     CookieRejected,
+    DiscoveryError,
     NodeName,
     PeerStatus,
     Status,
@@ -451,6 +452,7 @@ def alone_warnings(caplog):
         (lambda: epmd([A]), "epmd:local@127.0.0.1"),
         (local_epmd, "local-epmd"),
         (lambda: gossip(insecure=True), "do not forward multicast"),
+        (lambda: gossip(insecure=True), "with interface="),
         (lambda: merge(epmd([A]), gossip(insecure=True)), "multicast"),
     ],
 )
@@ -499,3 +501,14 @@ async def test_no_alone_warning(case, caplog, autojump_clock):
             await world.barnacle.pause()
         await trio.sleep(100)
     assert not alone_warnings(caplog)
+
+
+@pytest.mark.parametrize(("found", "level"), [([], "needs_you"), (["me@h"], "alone")])
+async def test_failing_part_of_merge_is_problem_if_no_node_is_found(found, level, autojump_clock):
+    strategy = merge(ScriptedStrategy(DiscoveryError("no such name")), ScriptedStrategy(found))
+    async with open_memory_nodes("me@h") as (node,), open_barnacle(strategy, node):
+        await trio.sleep(290)
+        assert node.status().headline.level == "alone"
+        await trio.sleep(20)
+        assert node.status().headline.level == level
+        assert "no such name" in render_text(node.status().as_json())
