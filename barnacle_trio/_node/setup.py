@@ -102,7 +102,7 @@ async def set_up_node(
     try:
         check_host(options.name, ConfigurationError)
         _check_listen(listen)
-        limits = _message_limits(max_message)
+        limits = message_limits(max_message)
         timeouts = _liveness_timeouts(options, net_ticktime, failure_timeout)
         connect_timeout = _connect_timeout(options, connect_timeout)
 
@@ -152,7 +152,7 @@ async def set_up_node(
         release_basename(options.name.basename)
 
 
-def _message_limits(max_message: int) -> Limits:
+def message_limits(max_message: int) -> Limits:
     max_message = int_if_integral(max_message)
     check_count("max_message in bytes", max_message, maximum=MAX_MESSAGE_BYTES)
     return Limits(

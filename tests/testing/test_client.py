@@ -84,3 +84,15 @@ def test_clients_are_separate_and_end_with_their_blocks():
     assert not client_threads()
     with pytest.raises(trio.ClosedResourceError):
         one.run(price, Order([]))
+
+
+@pytest.mark.slow
+def test_limits_are_those_of_real_nodes():
+    @remote
+    def numbers(count: int) -> list[int]:
+        return [7] * count
+
+    with open_client(numbers) as client:
+        assert len(client.run(numbers, 1_500_000)) == 1_500_000
+        with pytest.raises(RemoteError, match="more than 4194304 elements"):
+            client.run(numbers, 4_500_000)

@@ -6,8 +6,9 @@ import time
 import pytest
 import trio
 
-from barnacle_trio import open_barnacle
+from barnacle_trio import epmd, open_barnacle, remember
 from barnacle_trio._util.workarounds import mock_clock
+from barnacle_trio.strategies import _remember
 from barnacle_trio.testing import open_memory_nodes
 
 B = "b@127.0.0.1"
@@ -64,3 +65,17 @@ async def test_clock_jumps_past_a_blocked_thread(autojump_clock, nursery, monkey
         release.set()
         assert limit.cancelled_caught
         nursery.cancel_scope.cancel()
+
+
+async def test_remember_waits_for_its_file(autojump_clock, tmp_path, monkeypatch, caplog):
+    replace_file = _remember.replace_file
+
+    def replace_slowly(path, data):
+        time.sleep(0.02)
+        replace_file(path, data)
+
+    monkeypatch.setattr(_remember, "replace_file", replace_slowly)
+    monkeypatch.setattr(_remember, "DISK_TIMEOUT", 30)  # The machine may be busy.
+    await remember(epmd([B]), tmp_path / "nodes.json")("a@127.0.0.1")
+    assert not caplog.records
+    assert B in (tmp_path / "nodes.json").read_text()
