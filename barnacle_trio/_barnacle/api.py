@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -93,9 +93,10 @@ def open_barnacle(
         ``GenServer.call``.
       poll_interval: seconds from the start of one discovery round to the start of the next.
       listener: the send end of a buffered memory channel, or several of them. Each one is cloned,
-        and only the clone is closed. Events that do not fit into the buffer are dropped and
-        counted. A shutdown never waits for a reader, so a channel that is full then ends without
-        `Missed` and `ShutDown`. `Barnacle.open_listener` always delivers both.
+        and only the clone is closed: close your end inside the block, or the receiving loop never
+        ends. Events that do not fit into the buffer are dropped and counted. A shutdown never waits
+        for a reader, so a channel that is full then ends without `Missed` and `ShutDown`.
+        `Barnacle.open_listener` always delivers both.
       prune: which nodes to disconnect when discovery does not list them. ``"discovered"`` means
         nodes that were once listed, ``"all"`` means every visible node, and ``"never"`` means none.
         ``"auto"`` means ``"discovered"``, or ``"never"`` for a node with ``member=True``, which
@@ -152,6 +153,17 @@ def _validate(
     return BarnacleConfig(strategy, transport, local, validated)
 
 
+def _check_option_names(function: str, options: Iterable[str]) -> None:
+    """Raise `TypeError` for an unknown keyword, as Python would without ``**options``."""
+    known = BarnacleOptions.__annotations__
+    for option in options:
+        if option not in known:
+            raise TypeError(
+                f"{function}() got an unexpected keyword argument {option!r}: the options of a "
+                f"barnacle are {', '.join(sorted(known))}"
+            )
+
+
 def _resolve_prune(transport: Transport, prune: Prune | Literal["auto"]) -> Prune:
     """Resolve ``"auto"``, and reject pruning on a node that is a member of ``global``."""
     base = unwrap_transport(transport)
@@ -192,6 +204,7 @@ async def serve_barnacle(
       ConfigurationError: an option, the strategy or the transport is invalid.
       BarnacleCrashed: there were more crashes than ``restart_policy`` allows.
     """
+    _check_option_names("serve_barnacle", options)
     barnacle = Barnacle(_validate(strategy, transport, name=name, **options))
     await barnacle.run(lambda: task_status.started(barnacle))
 
@@ -219,6 +232,7 @@ async def run_once(
         raise ConfigurationError(
             f"run_once() has no option {min(unsupported)}=: remove it, or use open_barnacle"
         )
+    _check_option_names("run_once", options)
     for option in ("listener", "registered_name"):
         if options.get(option) is not None:
             logger.warning("run_once() ignores %s=: remove it, or use open_barnacle", option)
@@ -266,6 +280,7 @@ def barnacle_child(
     Raises:
       ConfigurationError: an option, the strategy or the transport is invalid.
     """
+    _check_option_names("barnacle_child", options)
     config = _validate(strategy, transport, name=name, **options)
     # The original value may be an iterator, which validation has exhausted.
     options["listener"] = config.options.listeners

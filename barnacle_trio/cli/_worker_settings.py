@@ -17,6 +17,7 @@ from barnacle_trio._formatting import shorten
 from barnacle_trio._remote.function import with_max_concurrent
 from barnacle_trio._util.environment import read_variable
 from barnacle_trio._util.sockets import is_literal, is_loopback
+from barnacle_trio.distribution._connections.tls_options import expand_home
 from barnacle_trio.strategies._spec import KINDS, parse_words, strategy_words
 from ._modules import Function
 from ._options import CookieOptions, NodeFlags, TlsFiles, parse_listen
@@ -95,7 +96,7 @@ class WorkerSettings:
 
     def _anchor(self, path: Path) -> Path:
         """Return what a path meant before any `os.chdir`, unless only its new meaning exists."""
-        original = self.directory / path
+        original = self.directory / expand_home(path)
         # Unlike `Path.exists`, these do not raise for a folder that cannot be read.
         is_only_here = os.path.exists(path) and not os.path.exists(original)  # noqa: PTH110
         return path if Path.cwd() == self.directory or is_only_here else original

@@ -99,7 +99,7 @@ def parse_words(
 
     # `remember` goes inside `fallback`, so that a fallback's nodes do not replace remembered ones.
     if memory is not None:
-        strategy = barnacle_trio.remember(strategy, memory)
+        strategy = barnacle_trio.remember(strategy, _expand_path(memory))
     if fallbacks:
         strategy = barnacle_trio.fallback(strategy, *map(_parse, fallbacks))
     if match:
@@ -204,6 +204,8 @@ def _parse(word: str) -> Strategy:
         raise ConfigurationError(f"{redact(word)} is not a strategy: {_suggest(word)}")
 
     argument = word.partition(":")[2]
+    if ",..." in KINDS[name].form:
+        _check_commas(name, argument)
     if name == "postgres" or not may_contain_secret(argument):
         return _build(word)  # postgres() keeps the password out of its errors.
 
@@ -217,6 +219,17 @@ def _parse(word: str) -> Strategy:
         f"the argument of {name} is invalid (not shown, as it may contain a secret): "
         f"write {KINDS[name].form}"
     )
+
+
+def _check_commas(name: str, argument: str) -> None:
+    """Raise if a comma is followed by another strategy, as in ``dns:web@a,dns:worker@b``."""
+    for item in argument.split(",")[1:]:
+        other, colon, rest = item.strip().lower().partition(":")
+        if colon and other in KINDS and not rest.isdigit():  # ``postgres:4369`` is a host's port.
+            raise ConfigurationError(
+                f"the list of {name} contains the strategy {other}: separate strategies with "
+                f"spaces, as in '{name}:... {other}:...'"
+            )
 
 
 def _suggest(word: str) -> str:
@@ -276,9 +289,9 @@ def _check_hosts(names: Sequence[str]) -> Sequence[str]:
     return names
 
 
-def _expand_path(argument: str) -> Path:
+def _expand_path(argument: str | Path) -> Path:
     try:
-        return Path(argument).expanduser()  # Shells do not expand ~ after a colon.
+        return Path(argument).expanduser()  # Shells do not expand ~ after a colon or an =.
     except RuntimeError as error:
         raise ConfigurationError(f"{shorten(argument)}: {error}") from error
 

@@ -3,7 +3,13 @@
 import pytest
 import trio
 
-from barnacle_trio import ConfigurationError, custom_transport, open_barnacle
+from barnacle_trio import (
+    ConfigurationError,
+    DiscoveryError,
+    custom_transport,
+    open_barnacle,
+    run_once,
+)
 from barnacle_trio._transport import supports
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B
@@ -91,3 +97,23 @@ def test_inherited_optional_methods(overrides, abilities):
 def test_invalid_arguments(arguments, message):
     with pytest.raises(ConfigurationError, match=message):
         custom_transport(**arguments)
+
+
+async def test_plain_function_is_named_in_error(autojump_clock):
+    transport = custom_transport(FakeTransport(reachable=[A]), connect=lambda _name: None)
+    result = await run_once(ScriptedStrategy([A]), transport)
+    assert "custom_transport(connect=...) needs an async function" in str(result.failed[A])
+
+    transport = custom_transport(FakeTransport(), list_nodes=list)
+    with pytest.raises(DiscoveryError, match=r"custom_transport\(list_nodes=.*async def"):
+        await run_once(ScriptedStrategy([A]), transport)
+
+
+async def test_plain_function_may_return_awaitable(autojump_clock):
+    base = FakeTransport(reachable=[A])
+
+    def connect(name):
+        return base.connect(name)
+
+    result = await run_once(ScriptedStrategy([A]), custom_transport(base, connect=connect))
+    assert result.nodes == {A}

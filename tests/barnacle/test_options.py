@@ -1,9 +1,9 @@
-"""Tests of the warning about a ``poll_interval`` that looks like milliseconds."""
+"""Mistakes in the options of a barnacle."""
 
 import pytest
 import trio
 
-from barnacle_trio import barnacle_child, open_barnacle
+from barnacle_trio import barnacle_child, open_barnacle, run_once, serve_barnacle
 from barnacle_trio._barnacle.options import _warn_about_milliseconds
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 
@@ -21,3 +21,9 @@ async def test_long_poll_interval_is_logged_once(interval, warnings, autojump_cl
     assert [record.levelname for record in logged] == ["WARNING"] * warnings
     assert all(f"poll_interval={interval // 1000}" in record.message for record in logged)
     assert strategy.count == 3  # The interval still applies.
+
+
+@pytest.mark.parametrize("function", [barnacle_child, serve_barnacle, run_once])
+async def test_misspelled_option_names_public_function(function):
+    with pytest.raises(TypeError, match=rf"^{function.__name__}\(\).*'max_dails'.*max_dials"):
+        await function(ScriptedStrategy(), FakeTransport(), max_dails=1)

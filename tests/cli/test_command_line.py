@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from importlib.metadata import entry_points, version
+from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
@@ -18,7 +19,7 @@ from barnacle_trio.cli import _run, run_command_line
 from barnacle_trio.cli._console import CommandError, configure_logging, describe_failure, one_line
 from barnacle_trio.cli._options import CookieOptions, choose_local_host, parse_listen
 from barnacle_trio.etf._speed import COMPILED
-from barnacle_trio.strategies._spec import KINDS
+from barnacle_trio.strategies._spec import KINDS, parse_words
 from tests.support.cli_lab import CLOCK, assert_fails, command, environ
 from tests.support.platforms import WINDOWS, needs_posix, set_home
 from tests.support.ports import free_port
@@ -284,3 +285,12 @@ async def test_choose_local_host():
         assert await choose_local_host(peer) == peer
     assert await choose_local_host("127.8.9.10") == "127.0.0.1"
     assert "." not in await choose_local_host("some-host")
+
+
+async def test_paths_may_start_with_tilde(tmp_path, monkeypatch):
+    set_home(monkeypatch, tmp_path)
+    (tmp_path / "cookie").write_text("from home")
+    assert await CookieOptions(cookie_file=Path("~/cookie")).read() == b"from home"
+
+    await parse_words(["epmd:b@h"], memory=Path("~/nodes.json"))("a@h")
+    assert (tmp_path / "nodes.json").exists()

@@ -252,6 +252,19 @@ async def test_module_may_change_the_directory(write_modules, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("code", ["", "os.chdir('/')"])
+async def test_files_in_home_folder(tmp_path, write_modules, code):
+    write_modules(api=API, app=f"import os\nfrom api import *\n{code}")
+    (tmp_path / "home").mkdir()
+    env = environ(home=tmp_path / "home")
+    (tmp_path / "home/cookie").write_text("another cookie")
+    async with open_node(unique("listed"), cookie="another cookie") as listed:
+        options = ("--cookie-file=~/cookie", f"--strategy=epmd:{listed.name}")
+        async with serving("app:embed", *options, cwd=tmp_path, env=env) as worker:
+            await listed.nodes.wait_value(frozenset({worker.name}))
+
+
+@pytest.mark.slow
 async def test_only_a_worker_with_a_strategy_warns_that_it_is_alone(port):
     name = unique("lonely")
     async with (

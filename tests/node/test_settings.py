@@ -239,6 +239,27 @@ def test_fallback_error_hides_secret():
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    "spec", ["dns:web@a,dns:worker@b", "epmd:a@h,EPMD:b@h", "dns:a,postgres:c@password=hunter2"]
+)
+def test_comma_between_strategies_is_refused(spec):
+    with pytest.raises(ConfigurationError, match="separate strategies with spaces") as caught:
+        configured(spec)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize("item", ["dns@fd00::1", "postgres:4369", "postgres", "fd00::1"])
+def test_item_may_resemble_strategy(item):
+    assert item in repr(configured(f"local-epmd:a,{item}"))
+
+
+async def test_space_in_cookie_variable_is_logged(monkeypatch, caplog):
+    monkeypatch.setenv("BARNACLE_COOKIE", f"{COOKIE} ")
+    async with open_node(unique("a")) as node, open_node(unique("b"), cookie=f"{COOKIE} ") as peer:
+        await node.connect(peer.name)
+    assert "the cookie in BARNACLE_COOKIE begins or ends with a space" in caplog.text
+
+
 def test_unexpanded_variable_in_strategy(monkeypatch, caplog):
     monkeypatch.setenv("BARNACLE_STRATEGY", "local-epmd:$(APP)*")
     configured()
