@@ -101,6 +101,26 @@ async def test_readme_cluster_heals(readme):
             await ann.wait(lambda: ann.lines.count("up: bob@127.0.0.1") == 2)
 
 
+@pytest.mark.parametrize("ending", ["shutdown()", "drain()"])
+async def test_readme_listener_ends_with_barnacle(readme, ending):
+    program = readme.block("hello.py").text.replace(
+        "listener=listener),", "listener=listener) as b,"
+    )
+    program = program.replace("        async for", f"        await b.{ending}\n        async for")
+    (readme.folder / "hello.py").write_text(program, encoding="utf-8")
+    async with readme.start("python hello.py ann") as ann:
+        result = await ann.end(None)
+    assert (result.code, result.err) == (0, "")
+
+
+async def test_readme_supervised_service(readme):
+    async with readme.python("service.py") as service:
+        result = await service.end(None)
+    assert (result.code, result.err) == (0, "")
+    events = result.out.splitlines()
+    assert events[-4:] == ["Refreshed", "Paused", "Resumed", "ShutDown"]
+
+
 async def test_readme_call_from_python(readme):
     async with readme.serve("pricing", "pricing"):
         await readme.check_output(readme.python("checkout.py"), "checkout.py")
