@@ -20,9 +20,15 @@ OUTLIER_PROBABILITY = 1e-4
 MIN_FAILURE_SHARE = 0.04
 # The weight of a new result in the moving average `WorkerLink.failure_share`.
 RESULT_WEIGHT = 1 / 16
-# The number of new calls between two trials of a worker. It doubles with each trial.
-MIN_TRIAL_INTERVAL = 25
+# The number of new calls between two trials of a worker. It grows with each trial.
+MIN_TRIAL_INTERVAL = 2
 MAX_TRIAL_INTERVAL = 200
+TRIAL_INTERVAL_FACTOR = 5
+# A success after this many failures in a row may be the end of an outage that all workers shared.
+RECOVERY_STREAK = 4
+# The number of new calls between two recoveries that cause an immediate trial. A worker that fails
+# at random seems to recover all the time.
+RECOVERY_INTERVAL = 100
 # A call that has waited this many seconds for the other workers also causes a trial. The delay
 # until the next such trial doubles, up to the maximum.
 WAIT_BEFORE_TRIAL = 1.0
@@ -49,6 +55,7 @@ class _Trials:
     backoff: float = WAIT_BEFORE_TRIAL
     backoff_until: float = -math.inf
     attempt: int = 0  # The attempt number of the last trial.
+    next_recovery_at_call: int = 0  # An earlier recovery causes a trial only at this call.
 
 
 class Avoidance:
@@ -76,6 +83,9 @@ class Avoidance:
 
     def record_result(self, worker: WorkerLink, *, has_failed: bool) -> None:
         """Count a result of a worker. Only an exception that is not in ``raises`` is a failure."""
+        if not has_failed and worker.failures_in_a_row >= RECOVERY_STREAK:
+            self._record_recovery()
+
         worker.failure_share += (has_failed - worker.failure_share) * RESULT_WEIGHT
         worker.failures_in_a_row = worker.failures_in_a_row + 1 if has_failed else 0
 
@@ -88,6 +98,14 @@ class Avoidance:
             due_at_call = self.calls_added + MIN_TRIAL_INTERVAL
             self.avoided[worker] = _Trials(due_at_call, self._backlog.abandoned)
             self._on_change(worker, True)
+
+    def _record_recovery(self) -> None:
+        """Give every avoided worker a trial, because it may have failed for the same reason."""
+        next_recovery = self.calls_added + RECOVERY_INTERVAL * len(self.avoided)
+        for trials in self.avoided.values():
+            trials.due_at_call = min(trials.due_at_call, trials.next_recovery_at_call)
+            if self.calls_added >= trials.next_recovery_at_call:
+                trials.next_recovery_at_call = next_recovery
 
     def record_unanswered(self, worker: WorkerLink) -> None:
         """Count a call that was given up at a worker.
@@ -102,7 +120,7 @@ class Avoidance:
         trials = self.avoided.get(worker)
         if trials is not None and self.calls_added >= trials.due_at_call:
             trials.attempt = attempt
-            trials.interval = min(2 * trials.interval, MAX_TRIAL_INTERVAL)
+            trials.interval = min(TRIAL_INTERVAL_FACTOR * trials.interval, MAX_TRIAL_INTERVAL)
             # Otherwise, a bad release on many workers would fail many calls by trials alone.
             trials.due_at_call = self.calls_added + trials.interval * len(self.avoided)
             trials.abandoned = self._backlog.abandoned

@@ -2,22 +2,24 @@
 
 import logging
 import math
+import random
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from barnacle_trio import RemoteError, remote
-from barnacle_trio._jobs.avoidance import MAX_TRIAL_INTERVAL, MIN_TRIAL_INTERVAL
+from barnacle_trio._jobs.avoidance import MAX_TRIAL_INTERVAL, Avoidance
 from tests.remote.shop import read
 from tests.remote.test_versions import named, open_versions, version
 
 FIRST, SECOND = "w0@h", "w1@h"
 BAD_INPUT = -1
-# Enough calls to find a broken worker, and too few to give it a trial.
-FEW_CALLS = MIN_TRIAL_INTERVAL
+# Enough calls for the first two trials of a broken worker, and too few for the third.
+FEW_CALLS = 25
 
 
 @remote(raises=KeyError)
@@ -99,8 +101,8 @@ async def test_broken_worker_gets_trials_until_one_succeeds(autojump_clock, kind
     broken = Worker(OSError)
     async with open_workers(broken, Worker(), kind=kind) as (caller, *_):
         await call_until_avoided(caller, broken, kind)
-        assert await call_repeatedly(caller, FEW_CALLS - 1, kind=kind) == 0
-        assert await call_repeatedly(caller, FEW_CALLS, kind=kind) == 1
+        assert await call_repeatedly(caller, FEW_CALLS, kind=kind) == 2
+        assert await call_repeatedly(caller, FEW_CALLS, kind=kind) == 0
 
         broken.error = None
         assert await call_repeatedly(caller, 5 * FEW_CALLS, kind=kind) == 0
@@ -113,6 +115,37 @@ async def test_share_of_trials_is_bounded(autojump_clock, broken):
     async with open_workers(*(Worker(OSError) for _ in range(broken)), Worker()) as (caller, *_):
         await call_repeatedly(caller, 3 * MAX_TRIAL_INTERVAL)
         assert await call_repeatedly(caller, 3 * MAX_TRIAL_INTERVAL) in (2, 3)
+
+
+async def test_recovery_of_one_worker_gives_the_avoided_one_a_trial(autojump_clock):
+    first, second = Worker(OSError), Worker()
+    async with open_workers(first, second) as (caller, *_):
+        await call_repeatedly(caller, 4 * FEW_CALLS)  # The next trial is now far away.
+        second.error = OSError
+        await call_repeatedly(caller, 4)
+
+        first.error = second.error = None
+        first.calls = 0
+        await call_repeatedly(caller, 10)
+        assert first.calls
+
+
+def test_worker_that_fails_at_random_causes_few_trials():
+    chance = random.Random(1)
+    broken, unreliable = (Mock(failures_in_a_row=0, failure_share=0) for _ in range(2))
+    avoidance = Avoidance({1: unreliable}, Mock(abandoned=0), on_change=Mock())
+    for _ in range(3):
+        avoidance.record_result(broken, has_failed=True)
+
+    trials = 0
+    for attempt in range(10_000):
+        avoidance.calls_added += 1
+        if avoidance.awaits_trial(broken):
+            avoidance.record_result(unreliable, has_failed=chance.random() < 0.7)
+        else:
+            avoidance.record_attempt(broken, attempt)
+            trials += 1
+    assert 50 < trials < 200  # Of 10,000 calls, about 700 are a success after four failures.
 
 
 async def test_finite_run_many_gives_few_calls_to_a_broken_worker(autojump_clock):
@@ -131,7 +164,7 @@ async def test_start_and_end_are_logged(autojump_clock, caplog):
     async with open_workers(broken, Worker()) as (caller, *_):
         await call_repeatedly(caller, 3 * FEW_CALLS)
         broken.error = None
-        await call_repeatedly(caller, 6 * FEW_CALLS)
+        await call_repeatedly(caller, 9 * FEW_CALLS)
 
     start, end = messages(caplog)
     assert start[0] == "WARNING"
@@ -254,7 +287,7 @@ async def test_trials_for_waiting_calls_back_off(autojump_clock):
         for _ in range(20):
             nursery.start_soon(lambda: call_repeatedly(caller, 1, seconds=3600))
         await trio.sleep(60)
-        assert broken.calls - 3 == 6  # After 1, 2, 4, 8, 16 and 32 s.
+        assert broken.calls - 3 == 7  # After two new calls, and after 1, 2, 4, 8, 16 and 32 s.
         nursery.cancel_scope.cancel()
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from barnacle_trio._jobs.avoidance import WAIT_BEFORE_TRIAL
 from barnacle_trio._jobs.backpressure import MIN_WAITING_CALLS
 from barnacle_trio._jobs.worker import JobWorker
 from barnacle_trio._node.node import runtime_of
@@ -69,9 +70,9 @@ def _is_standby(world: World, call: Call, machine: Machine) -> bool:
 
 
 def _may_be_avoided(world: World, call: Call, machine: Machine) -> bool:
-    """Return whether a worker has failed often enough, and the call can wait for a busy one."""
+    """Return whether a worker awaits its next trial, and the call can wait for a busy one."""
     name = call.work.function
-    return machine.errors[call.caller, name] >= MIN_FAILURES and any(
+    return _awaits_trial(world, call, machine) and any(
         other.used_slots[name] + other.suspended[name]
         for other in world.machines.values()
         if other is not machine
@@ -80,6 +81,27 @@ def _may_be_avoided(world: World, call: Call, machine: Machine) -> bool:
         and not other.is_leaving
         and not _is_standby(world, call, other)
     )
+
+
+def _awaits_trial(world: World, call: Call, machine: Machine) -> bool:
+    """Return whether a worker has failed often since its last success, and its back-off lasts."""
+    starts = machine.starts[call.caller, call.work.function]
+    succeeded_at = max(
+        (at for at, other, _ in starts if other.outcome == "ok" and other.runs[-1] is machine),
+        default=-math.inf,
+    )
+    failed_at = [
+        at
+        for at, other, fails in starts
+        if fails and (other.ended_at is None or other.ended_at >= succeeded_at)
+    ]
+    if len(failed_at) < MIN_FAILURES:
+        return False
+
+    # The back-off doubles with each trial, so it is about as long as all earlier ones together.
+    last_trial_at = starts[-1][0]
+    backoff = WAIT_BEFORE_TRIAL + last_trial_at - failed_at[0]
+    return world.ledger.now <= max(call.submitted_at, last_trial_at) + backoff
 
 
 def _is_paused(world: World, call: Call, machine: Machine) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -40,7 +40,8 @@ class Machine:
         self.times_full: Counter[str] = Counter()  # How often all slots were in use.
         self.suspended: Counter[str] = Counter()  # The calls that wait for a nested call.
         self.broken_until = -math.inf
-        self.errors: Counter[tuple[Machine, str]] = Counter()  # Unlisted, by caller and function.
+        # By caller and function: when each call started here, and whether it will fail.
+        self.starts: dict[tuple[Machine, str], list[tuple[float, Call, bool]]] = defaultdict(list)
         self.pool = trio.Semaphore(self.plan.pool_size)
 
     def __str__(self) -> str:
@@ -179,9 +180,8 @@ class Machine:
         for call in calls:
             call.running += 1
             call.has_met_broken_worker |= is_broken
-            self.errors[call.caller, call.work.function] += (
-                is_broken or call.work.error == "unlisted"
-            )
+            fails = is_broken or call.work.error == "unlisted"
+            self.starts[call.caller, call.work.function].append((self.ledger.now, call, fails))
         self.take_slot(calls[0])
         try:
             if is_broken:
