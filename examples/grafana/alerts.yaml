@@ -89,9 +89,10 @@ groups:
           description: "Check its workers. If the function was removed, this alert ends after an hour."
 
       - alert: BarnacleCallsWaiting
-        # Workers report the first condition for callers that have no metrics, such as scripts.
+        # Workers report the first condition for callers that have no metrics, such as scripts. The
+        # age of the oldest call starts again whenever a caller times out and retries.
         expr: >-
-          max by (job, function) (barnacle_function_longest_wait_seconds) > 3
+          max by (job, function) (max_over_time(barnacle_function_longest_wait_seconds[1m])) > 3
           or histogram_quantile(0.95,
           sum by (job, function, le) (rate(barnacle_function_wait_time_seconds_bucket[2m]))) > 5
         for: 3m
@@ -116,11 +117,11 @@ groups:
 
       - alert: BarnacleWorkerFailing
         # Callers avoid such a worker, so it has too few errors for a rate. The second condition
-        # requires another worker that succeeds.
+        # requires another worker that succeeds, and whose last calls have not failed too.
         expr: >-
           barnacle_function_consecutive_errors >= 5
           and on (job, function) (increase(barnacle_function_runs_total{result="ok"}[1h]) > 0
-          unless on (job, instance, function) barnacle_function_consecutive_errors >= 5)
+          unless on (job, instance, function) min_over_time(barnacle_function_consecutive_errors[1m]) > 0)
         for: 2m
         labels:
           severity: warning

@@ -241,6 +241,29 @@ tests:
               description: "See the log of this worker, and run: barnacle functions"
       - {alertname: BarnacleWorkerFailing, eval_time: 21m, exp_alerts: []}
 
+  - name: bad inputs have reached both workers of a function that is rarely called
+    interval: 1m
+    input_series:
+      - {series: 'barnacle_function_runs_total{function="embed",result="ok",instance="a",job="x"}', values: "0x1 5x30"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="a",job="x"}', values: "0x2 2x30"}
+      - {series: 'barnacle_function_consecutive_errors{function="embed",instance="b",job="x"}', values: "0x2 5x30"}
+    alert_rule_test:
+      - {alertname: BarnacleWorkerFailing, eval_time: 15m, exp_alerts: []}
+
+  - name: all slots are stuck, and the age of the oldest call starts again whenever its caller retries
+    interval: 15s
+    input_series:
+      - series: 'barnacle_function_longest_wait_seconds{function="embed",instance="a",job="x"}'
+        values: 7 5 2 7 5 2 7 5 2 7 5 2 7 5 2 7 5 2 7 5 2
+    alert_rule_test:
+      - alertname: BarnacleCallsWaiting
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, job: x}
+            exp_annotations:
+              summary: Calls of embed wait 7s for a slot
+              description: "Its calls hang, or it needs more workers or slots. To see which, run: barnacle functions"
+
   - name: after a minute, all calls fail on both workers
     interval: 15s
     input_series:
