@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
-from .outages import failure_share, failure_streak, name_nodes, stall, total_outage
+from .outages import describe_cancellations, find_outages, name_nodes, stall
 from .report import MAX_FUNCTIONS, Activity, Declared, Queue, Report
 
 SCHEMA_VERSION = 1
@@ -33,11 +33,12 @@ def merge(
     reports: Mapping[str, Report],
     unreported: Mapping[str, Iterable[str]],
     unreachable: Iterable[str] = (),
+    silent: Set[str] = frozenset(),
 ) -> dict[str, Any]:
     """Return the table as JSON data, with the functions that have problems first.
 
     ``unreported`` has the names of the functions of each node that has sent no report.
-    ``unreachable`` has the nodes that should be connected, but are not.
+    ``unreachable`` nodes should be connected, but are not. ``silent`` ones did not respond in time.
     """
     functions: defaultdict[str, _Function] = defaultdict(_Function)
     for declarations, nodes in _group_by_digest(reports):
@@ -61,7 +62,7 @@ def merge(
             functions[name].workers.append(node)
 
     draining = {node for node, report in reports.items() if report.is_draining and report.declared}
-    rows = [_row(name, function, draining) for name, function in functions.items()]
+    rows = [_row(name, function, draining, silent) for name, function in functions.items()]
     rows.sort(key=lambda row: (not row["problems"], row["name"]))
     served = [len(report.declared) + report.left_out for report in reports.values()]
     return {
@@ -69,7 +70,7 @@ def merge(
         "functions": rows[:MAX_FUNCTIONS],
         "left_out": max(MAX_FUNCTIONS, len(rows), *served) - MAX_FUNCTIONS,
         "complete": all(report.is_complete for report in reports.values()),
-        **_list_nodes("unreported", (node for node, names in unreported.items() if names)),
+        **_list_nodes("unreported", {node for node in unreported if unreported[node]} | silent),
         **_list_nodes("unreachable", unreachable),
         **_list_nodes("draining", draining),
     }
@@ -91,7 +92,7 @@ def _group_by_digest(
         yield reports[nodes[0]].declared, nodes
 
 
-def _row(name: str, function: _Function, draining: set[str]) -> dict[str, Any]:
+def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -> dict[str, Any]:
     activity = function.activity.values()
     queues = function.queues.values()
     run_times = [bucket for row in activity for bucket in row.run_times]
@@ -118,17 +119,21 @@ def _row(name: str, function: _Function, draining: set[str]) -> dict[str, Any]:
         row |= dict.fromkeys(("slots", "used_slots", "calls_per_s", "errors", "stuck_calls"))
 
     logged = _logged_problems(function.activity)
-    outage = total_outage(row, function.activity, abandoned)
+    outage = find_outages(row, function.activity, abandoned)
+    if function.workers and all(node in silent for node in function.workers):
+        nodes = name_nodes(row["workers"])
+        outage["timeouts"] = f"no worker responds: {nodes} may be frozen, or block its event loop"
     advice = stall(row, function.activity) or "add workers, or raise max_concurrent"
     problems = {
         **logged,
         "queue": _queue_problem(row, None if logged or outage else advice),
         "stuck": _stuck_problem(function.activity),
-        "errors": failure_share(function.activity) or failure_streak(function.activity),
         **outage,
         "signatures": _signature_problem(signatures),
     }
     row["problems"] = [{"kind": kind, "text": text} for kind, text in problems.items() if text]
+    if note := describe_cancellations(function.activity):
+        row["note"] = note
     return {key: round(value, 6) if type(value) is float else value for key, value in row.items()}
 
 

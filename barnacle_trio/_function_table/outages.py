@@ -1,6 +1,7 @@
 """Recognizes calls that fail, time out or hang, on one worker of a function or on all of them.
 
-Each function takes the activity of the workers, by node, and describes a problem or returns None.
+A call has *gone wrong* if it raised an unlisted exception or timed out. Most functions here take
+the activity of the workers, by node, and return the description of a problem, by its kind.
 """
 
 from __future__ import annotations
@@ -12,11 +13,10 @@ from barnacle_trio._status.conditions import format_duration
 from .counters import WINDOW_SECONDS
 from .report import FAILING_STREAK, SUCCESS_LIFETIME, Activity
 
-# A worker is a problem if more than this share of its calls fail, while others are healthy.
+# The shares of calls that go wrong, above which there is a problem, and below which there is none.
 FAILING_SHARE = 0.5
 HEALTHY_SHARE = 0.1
-MIN_COMPARED_CALLS = 10  # With fewer on either side, the difference could be chance.
-MIN_OUTAGE_CALLS = 10  # Fewer failures in a minute could be bad inputs.
+MIN_CALLS = 10  # Fewer calls in a minute could be bad inputs, or chance.
 # Calls seem to hang if none has ended for this many seconds, and for twice their usual run time.
 MIN_STALL_SECONDS = 10.0
 # Calls that time out behind hanging ones are an outage after this many seconds. Until then, it
@@ -24,37 +24,108 @@ MIN_STALL_SECONDS = 10.0
 OUTAGE_STALL_SECONDS = 30.0
 
 
-def total_outage(
+def find_outages(
     row: Mapping[str, Any], activity: Mapping[str, Activity], abandoned: int
 ) -> dict[str, str]:
-    """Return the problem, by its kind, if many calls have failed or timed out and none succeeded.
-
-    ``abandoned`` is the number of calls that were given up before they reached a worker. The text
-    names the workers, because there may be others that this node does not see.
-    """
-    if not row["workers"] and abandoned >= MIN_OUTAGE_CALLS:
+    """Return the problems. ``abandoned`` counts the calls that were given up while they waited."""
+    if not row["workers"] and abandoned >= MIN_CALLS:
         text = f"{abandoned} calls were given up in the last minute, and no node serves it"
         return {"timeouts": text}
-    if any(worker.has_succeeded(WINDOW_SECONDS) for worker in activity.values()):
-        return {}
 
-    errors = sum(worker.errors for worker in activity.values())
+    if _has_success(activity) and all(worker.may_be_stream for worker in activity.values()):
+        # A stream may deliver until its timeout, and is not counted while it runs.
+        activity = {node: worker._replace(timeouts=0) for node, worker in activity.items()}
+        return _failure_streak(activity) | _failing_worker(activity)
+    return _shared_outage(row, activity) | _failure_streak(activity) | _failing_worker(activity)
+
+
+def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> dict[str, str]:
+    """Describe a function whose calls mostly go wrong, over all its workers."""
+    workers = activity.values()
     is_stalled = _stall_seconds(row, activity) > OUTAGE_STALL_SECONDS
-    is_too_slow = any(worker.cancelled for worker in activity.values())
-    timeouts = sum(w.timeouts for w in activity.values()) if is_stalled or is_too_slow else 0
-    # A streak counts a batch once. Nodes before 1.0 report none.
-    failures = sum(min(w.errors, w.consecutive_errors or w.errors) for w in activity.values())
-    if failures + timeouts < MIN_OUTAGE_CALLS:
+    is_too_slow = any(worker.cancelled for worker in workers)
+    timeouts = sum(worker.timeouts for worker in workers) if is_stalled or is_too_slow else 0
+    errors = sum(worker.errors for worker in workers)
+    calls = timeouts + sum(worker.calls - worker.own_timeouts for worker in workers)
+    is_minority = _has_success(activity) and errors + timeouts <= FAILING_SHARE * calls
+    if is_minority or sum(map(_count_failures, workers)) + timeouts < MIN_CALLS:
         return {}
 
-    summary = "in the last minute, and none has succeeded on"
-    if errors >= timeouts:
-        nodes = sorted(node for node, worker in activity.items() if worker.errors)
+    # The text names the workers, because there may be others that this node does not see.
+    nodes = sorted(node for node, worker in activity.items() if worker.errors or timeouts)
+    advice = []
+    if errors:
         logs = "their logs" if nodes[1:] else "its log"
-        return {"errors": f"{errors} calls have failed {summary} {name_nodes(nodes)}: see {logs}"}
+        advice.append(f"see {logs}, and list expected exceptions in raises")
+    if timeouts:
+        advice.append(stall(row, activity) or _describe_timeouts(activity))
+    return _problem(errors, timeouts, calls, name_nodes(nodes), f": {'; '.join(advice)}")
 
-    text = f"{timeouts} calls have timed out {summary} {name_nodes(sorted(activity))}"
-    return {"timeouts": f"{text}: {stall(row, activity) or _describe_timeouts(activity)}"}
+
+def _failing_worker(activity: Mapping[str, Activity]) -> dict[str, str]:
+    """Name a worker on which most calls go wrong, while another one is healthy."""
+    failing = {n: worker for n, worker in activity.items() if _wrong_share(worker) > FAILING_SHARE}
+    healthy = [worker for worker in activity.values() if _wrong_share(worker) < HEALTHY_SHARE]
+    wrong = {n: _count_failures(worker) + worker.own_timeouts for n, worker in failing.items()}
+    compared = sum(worker.calls for worker in healthy if worker.has_succeeded(WINDOW_SECONDS))
+    if min(sum(wrong.values()), compared) < MIN_CALLS:
+        return {}
+
+    node = max(wrong, key=wrong.__getitem__)
+    worker = failing[node]
+    advice = "see its log" if worker.errors >= worker.own_timeouts else _where(node, worker)
+    more = f"; most calls go wrong on {len(failing)} workers" if len(failing) > 1 else ""
+    ending = f", while other workers succeed: {advice}{more}"
+    return _problem(worker.errors, worker.own_timeouts, worker.calls, node, ending)
+
+
+def _failure_streak(activity: Mapping[str, Activity]) -> dict[str, str]:
+    """Name a worker whose latest calls have all failed. Callers avoid it, so it gets few calls."""
+    streaks = {node: worker.consecutive_errors for node, worker in activity.items()}
+    failing = [node for node in streaks if streaks[node] >= FAILING_STREAK]
+    others = (w for node, w in activity.items() if not streaks[node])
+    shares = [_wrong_share(worker) for worker in others if worker.has_succeeded(SUCCESS_LIFETIME)]
+    # If the other workers often fail too, it takes a longer streak to rule out chance.
+    chance = min(shares, default=1.0) ** max(streaks.values(), default=0)
+    if not failing or chance >= HEALTHY_SHARE**FAILING_STREAK:
+        return {}
+
+    node = max(failing, key=streaks.__getitem__)
+    more = f"; calls keep failing on {len(failing)} workers" if failing[1:] else ""
+    return {
+        "errors": f"the last {streaks[node]} calls on {node} have failed, while other workers "
+        f"succeed: see its log{more}. After a repair, restart it or make one call with --node"
+    }
+
+
+def describe_cancellations(activity: Mapping[str, Activity]) -> str | None:
+    """Name the workers whose calls are cancelled, and never succeed. They may be long polls."""
+    counts = {n: w.interrupted for n, w in activity.items() if not w.has_succeeded(WINDOW_SECONDS)}
+    nodes = sorted(node for node in counts if counts[node] >= MIN_CALLS)
+    if not nodes:
+        return None
+    total = sum(counts[node] for node in nodes)
+    text = f"{total} calls were cancelled on {name_nodes(nodes)} in the last minute"
+    return f"{text}, and none has succeeded there: {_where(nodes[0], activity[nodes[0]])}"
+
+
+def _problem(errors: int, timeouts: int, calls: int, nodes: str, ending: str) -> dict[str, str]:
+    verb = "failed or timed out" if errors and timeouts else "failed" if errors else "timed out"
+    text = f"{errors + timeouts} of {calls} calls on {nodes} have {verb} in the last minute{ending}"
+    return {"errors" if errors >= timeouts else "timeouts": text}
+
+
+def _has_success(activity: Mapping[str, Activity]) -> bool:
+    return any(worker.has_succeeded(WINDOW_SECONDS) for worker in activity.values())
+
+
+def _wrong_share(worker: Activity) -> float:
+    return (worker.errors + worker.own_timeouts) / max(1, worker.calls)
+
+
+def _count_failures(worker: Activity) -> int:
+    """Count a batch once, but with earlier ones of the same streak. Nodes before 1.0 cannot."""
+    return min(worker.errors, max(worker.failures, worker.consecutive_errors) or worker.errors)
 
 
 def name_nodes(nodes: Sequence[str]) -> str:
@@ -62,7 +133,14 @@ def name_nodes(nodes: Sequence[str]) -> str:
 
 
 def _describe_timeouts(activity: Mapping[str, Activity]) -> str:
-    node, worker = max(activity.items(), key=lambda item: item[1].cancelled)
+    text = _where(*max(activity.items(), key=lambda item: item[1].cancelled))
+    have_waited = sum(w.waiting_timeouts - w.own_timeouts for w in activity.values()) > 0
+    if have_waited and _has_success(activity):
+        return f"most waited for a slot, so the function may need more; some {text}"
+    return text
+
+
+def _where(node: str, worker: Activity) -> str:
     location = f", in {worker.timeout_location}" if worker.timeout_location else ""
     return f"calls on {node} run until they are given up{location}"
 
@@ -84,37 +162,3 @@ def _stall_seconds(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> 
     if not activity or row["used_slots"] is None or row["used_slots"] < row["slots"]:
         return 0.0
     return min((w.stall_seconds for w in activity.values() if w.used_slots), default=0.0)
-
-
-def failure_streak(activity: Mapping[str, Activity]) -> str | None:
-    """Name a worker whose latest calls have all failed. Callers avoid it, so it gets few calls."""
-    streaks = {node: worker.consecutive_errors for node, worker in activity.items()}
-    failing = [node for node in streaks if streaks[node] >= FAILING_STREAK]
-    others = (worker for node, worker in activity.items() if streaks[node] < FAILING_STREAK)
-    if not failing or not any(worker.has_succeeded(SUCCESS_LIFETIME) for worker in others):
-        return None
-
-    node = max(failing, key=streaks.__getitem__)
-    more = f"; calls keep failing on {len(failing)} workers" if failing[1:] else ""
-    return (
-        f"the last {streaks[node]} calls on {node} have failed, while other workers succeed: see "
-        f"its log{more}"
-    )
-
-
-def failure_share(activity: Mapping[str, Activity]) -> str | None:
-    """Name a worker on which most calls fail, even if some succeed in between."""
-    runs = {node: row.runs for node, row in activity.items()}
-    errors = {node: row.errors for node, row in activity.items()}
-    failing = [n for n in runs if errors[n] > FAILING_SHARE * runs[n]]
-    healthy = [n for n in runs if errors[n] < HEALTHY_SHARE * runs[n]]
-    failures = sum(activity[n].failures or errors[n] for n in failing)
-    if min(failures, sum(runs[n] for n in healthy)) < MIN_COMPARED_CALLS:
-        return None
-
-    node = max(failing, key=errors.__getitem__)
-    others = f"; most calls fail on {len(failing)} workers" if failing[1:] else ""
-    return (
-        f"{errors[node]} of {runs[node]} calls on {node} have failed in the last minute, while "
-        f"other workers succeed: see its log{others}"
-    )

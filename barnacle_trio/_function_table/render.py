@@ -39,7 +39,8 @@ def render_table(table: dict[str, Any]) -> list[str]:
     functions = table["functions"]
     notes = list(_notes(table))
     if not functions:
-        return [one_line(text, MAX_LINE_LENGTH) for text in ("no functions are served", *notes)]
+        summary = "no functions are known" if table["unreported"] else "no functions are served"
+        return [one_line(text, MAX_LINE_LENGTH) for text in (summary, *notes)]
 
     rows = [("FUNCTION", *_TITLES), *((one_line(row["name"]), *_cells(row)) for row in functions)]
     name_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
@@ -97,7 +98,8 @@ def _format_seconds(seconds: float | None) -> str:
 
 
 def _notes(table: dict[str, Any]) -> Iterator[str]:
-    """Yield a sentence for each thing that the table lacks."""
+    """Yield the notes of the functions, and a sentence for each thing that the table lacks."""
+    yield from (f"{row['name']}: {row['note']}." for row in table["functions"] if "note" in row)
     for key, template in _NODE_NOTES.items():
         if count := table.get(f"{key}_count"):  # The table of an older release lacks some keys.
             more = f" and {count - 3} more" if count > 3 else ""

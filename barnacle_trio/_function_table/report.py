@@ -35,10 +35,12 @@ class Activity(NamedTuple):
     """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call.
 
     ``problems`` has the kind and the description of each problem that the worker has logged.
-    ``timeouts`` includes those of waiting calls, which each caller reports to one worker.
+    ``timeouts`` includes ``waiting_timeouts``, which each caller reports to one worker.
+    ``interrupted`` counts the calls that were cancelled while they ran, before their timeout.
     ``stall_seconds`` is the time for which calls have run without any ending, and
     ``stall_location`` the line of the oldest. Unlike ``errors``, ``consecutive_errors`` and
-    ``failures`` count a batch once. Nodes before 1.0 omit the fields after ``problems``.
+    ``failures`` count a batch once. Nodes before 1.0 omit the fields after ``problems``, and
+    1.0.0 omits those after ``failures``.
     """
 
     name: str
@@ -58,10 +60,24 @@ class Activity(NamedTuple):
     stall_seconds: float = 0.0
     stall_location: str = ""
     failures: int = 0
+    successes: int = 0
+    waiting_timeouts: int = 0
+    interrupted: int = 0
+    may_be_stream: bool = True
 
     @property
     def runs(self) -> int:
         return sum(count for _mean, count in self.run_times)
+
+    @property
+    def calls(self) -> int:
+        """The calls that have ended here. Unlike in ``runs``, a thread may still run one."""
+        return max(self.runs, self.successes + self.errors + self.cancelled)
+
+    @property
+    def own_timeouts(self) -> int:
+        """The calls that timed out after they had reached this worker."""
+        return max(0, min(self.timeouts - self.waiting_timeouts, self.cancelled))
 
     def has_succeeded(self, seconds: float) -> bool:
         """Return whether a call has succeeded in the last ``seconds``, at least a minute."""
@@ -162,7 +178,8 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
 
         columns = (_text, _count, _number, _run_times, _count, _count, _count, _number, _text)
         health_columns = (_count, _optional_number, _count, _text, _number, _text, _count)
-        rows = _rows(fields["activity"], max_rows, *columns, _problems, *health_columns)
+        later_columns = (*health_columns, _count, _count, _count, bool)
+        rows = _rows(fields["activity"], max_rows, *columns, _problems, *later_columns)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]

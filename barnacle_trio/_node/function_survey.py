@@ -67,6 +67,8 @@ class FunctionSurvey:
         self._call = call
         self._max_bytes = max_bytes
 
+        # Whether peers were asked for the last table, and none of them responded in time.
+        self.is_unanswered = False
         self._lock = trio.Lock()
         self._table: dict[str, Any] = {}
         self._encoded_table: bytes | None = None
@@ -116,37 +118,43 @@ class FunctionSurvey:
         # Hidden peers come last. Most are clients, whose queues their workers report too.
         peers = [conn for conn in self._view.connections() if not conn.capabilities.is_foreign]
         peers.sort(key=lambda conn: conn.hidden)
-        reports = await self._request_reports(
+        reports, silent = await self._request_reports(
             [c.peer.name for c in peers if not c.capabilities.is_beam]
         )
         self._known = {report.digest: report.declared for report in reports.values()}
 
-        silent = [conn.peer.name for conn in peers if conn.peer.name not in reports]
-        unreported = await self._find_functions(silent)
+        others = [conn.peer.name for conn in peers if conn.peer.name not in reports]
+        unreported = await self._find_functions(others)
         reports[self._name] = self._create_report()
         tracks = self._view.overview.tracks.values()
         missing = [track.name for track in tracks if track.condition in MISSING]
-        return merge(reports, unreported, missing)
+        return merge(reports, unreported, missing, silent)
 
-    async def _request_reports(self, peers: list[NodeName]) -> dict[str, Report]:
+    async def _request_reports(self, peers: list[NodeName]) -> tuple[dict[str, Report], set[str]]:
+        """Return the reports, and the peers that did not respond within `REQUEST_TIMEOUT`."""
         peers = peers[:MAX_SURVEYED_PEERS]
         pending = iter(peers)
         reports: dict[str, Report] = {}
+        silent: set[str] = set()
+        self.is_unanswered = bool(peers)
 
         async def request_pending() -> None:
             await trio.lowlevel.checkpoint()
             for peer in pending:
-                with trio.move_on_after(REQUEST_TIMEOUT):
+                with trio.move_on_after(REQUEST_TIMEOUT) as scope:
                     report = await self._request_report(peer, MAX_SURVEY_ROWS // len(peers))
+                    self.is_unanswered = False
                     if report is not None:
                         reports[peer] = report
                         self._known[report.digest] = report.declared
+                if scope.cancelled_caught:
+                    silent.add(peer)
 
         with trio.move_on_after(SURVEY_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for _ in peers[:MAX_CONCURRENT_REQUESTS]:
                     nursery.start_soon(request_pending)
-        return reports
+        return reports, silent
 
     async def _request_report(self, peer: NodeName, max_rows: int) -> Report | None:
         max_bytes = min(self._max_bytes, MAX_REPORT_BYTES)

@@ -72,7 +72,9 @@ class FunctionStatistics:
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_SIGNATURE_CHARS]
         declared = Declared(name, signature, slots)
         running = self._host.executors.running
-        self.served[name] = ServedFunction(declared, batch, self.counters[name], running)
+        self.served[name] = ServedFunction(
+            declared, batch, self.counters[name], running, is_stream=definition.signature.is_stream
+        )
         try:
             yield self.served[name]
         finally:
@@ -173,9 +175,16 @@ class ServedFunction:
     """Collects the statistics of one served function, as the `WorkerObserver` of its worker."""
 
     def __init__(
-        self, declared: Declared, batch: int, counters: FunctionCounters, running: RunningCalls
+        self,
+        declared: Declared,
+        batch: int,
+        counters: FunctionCounters,
+        running: RunningCalls,
+        *,
+        is_stream: bool,
     ) -> None:
         self.declared = declared
+        self._is_stream = is_stream
         self.worker: JobWorker | None = None
         self._batch = batch
         self._next_batch_check = -math.inf
@@ -183,6 +192,8 @@ class ServedFunction:
         self._running = running
         self._cancelled = RecentCount()
         self._timeouts = RecentCount()
+        self._waiting_timeouts = RecentCount()
+        self._interrupted = RecentCount()
         self._timeout_location = ""
         self._next_location_check = -math.inf
         self._failures = 0  # A failed batch counts once, since one bad input can fail all of it.
@@ -198,12 +209,16 @@ class ServedFunction:
     def worker_started(self, worker: JobWorker) -> None:
         self.worker = worker
 
-    def job_cancelled(self, *, is_timeout: bool) -> None:
+    def job_cancelled(self, *, is_timeout: bool, is_running: bool) -> None:
         now = trio.current_time()
         self._cancelled.add(now, 1)
-        if not is_timeout:
+        if is_timeout:
+            self._timeouts.add(now, 1)
+        elif is_running and not self._is_stream:  # A reader may leave a stream at any time.
+            self._interrupted.add(now, 1)
+        else:
             return
-        self._timeouts.add(now, 1)
+
         # The call will be gone when the table is made. Stacks are costly, so this takes samples.
         if now >= self._next_location_check and self.worker is not None:
             self._next_location_check = now + STEP_SECONDS
@@ -212,6 +227,7 @@ class ServedFunction:
 
     def timeouts_reported(self, count: int) -> None:
         self._timeouts.add(trio.current_time(), count)
+        self._waiting_timeouts.add(trio.current_time(), count)
 
     def stream_delivered(self, call: RunningCall) -> None:
         self._deliveries[call] = (trio.current_time(), self._failures)
@@ -284,8 +300,12 @@ class ServedFunction:
             seconds_since_success=min(now - succeeded_at, MAX_NUMBER),
             timeouts=self._timeouts.recent(now),
             failures=self._recent_failures.recent(now),
+            successes=runs.results["ok"],
+            waiting_timeouts=self._waiting_timeouts.recent(now),
+            interrupted=self._interrupted.recent(now),
+            may_be_stream=self._is_stream,
         )
-        if activity.timeouts:
+        if activity.timeouts or activity.interrupted:
             activity = activity._replace(timeout_location=self._timeout_location)
         if calls:
             seconds = now - max(calls[0].started_at, self._ended_at)

@@ -18,8 +18,8 @@ FUNCTIONS_HELP = """SLOTS are those in use and those available. MEDIAN and P95 a
 cover the last minute, as do ERRORS and GAVE UP (calls that timed out or were cancelled).
 
 A function is marked with ! if a call has waited over 3 s, a call still runs 10 s after its
-cancellation, calls seem deadlocked, most calls time out during their batch, calls keep failing on
-one of its workers, all calls fail or time out, or its workers have differing signatures.
+cancellation, calls seem deadlocked, most calls time out during their batch, most calls fail or
+time out on one of its workers or on all, no worker responds, or the workers' signatures differ.
 
 Exit codes: 0 nothing is marked, 1 no node responded, 3 a function is marked."""
 
@@ -61,4 +61,12 @@ async def _request_table(peer: NodeName, connection: ConnectOptions) -> dict[str
 async def _collect_table(peer: NodeName | None, connection: ConnectOptions) -> dict[str, Any]:
     """Collect the table from ``peer`` and its peers, or else from all discovered nodes."""
     async with open_cluster(peer, connection, whole=True) as local:
-        return await runtime_of(local).function_survey.table()
+        survey = runtime_of(local).function_survey
+        table = await survey.table()
+
+    if survey.is_unanswered:
+        raise console.CommandError(
+            f"no node has responded: {', '.join(table['unreported'])}. Such a node is frozen, or "
+            "blocks its event loop: see its log"
+        )
+    return table

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import blocking, epmd, open_node, remote
+from barnacle_trio._node.status_service import StatusService
 from tests.remote.shop import nap, tokens
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, output
@@ -84,3 +85,11 @@ async def test_queue_of_blocking_client_is_marked():
     assert result.out.splitlines()[1].split()[:5] == ["!", r"\x1b[2Jhold", "2", "2/2", "6"]
     assert "6 calls are waiting" in result.out
     assert "\x1b" not in result.out
+
+
+@pytest.mark.slow
+async def test_command_fails_if_all_nodes_fake_silence(monkeypatch):
+    # A real event loop would have to block between the handshake and the request.
+    monkeypatch.setattr(StatusService, "_handle_call", lambda *_args: None)
+    async with open_workers(nap) as (first, second, _):
+        assert_fails(await barnacle("functions"), 1, f"responded: {first.name}, {second.name}")

@@ -60,13 +60,14 @@ async def test_released_worker_is_listed_without_numbers(run_version):
 FAILING_WORKER = WORKER.replace("-> int: ...", "-> int: raise OSError")
 
 
-async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(run_version):
+@pytest.mark.parametrize("release", ["c9582fbc", "95299658"])
+async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(run_version, release):
     def broken(text):
         raise OSError
 
     old = unique("old")
     async with (
-        run_version("c9582fbc", FAILING_WORKER, old, COOKIE) as program,
+        run_version(release, FAILING_WORKER, old, COOKIE) as program,
         open_node(unique("new"), cookie=COOKIE) as new,
         trio.open_nursery() as nursery,
     ):
@@ -76,7 +77,7 @@ async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(run_ve
             with pytest.raises(RemoteError):
                 await new.run(embed.options(node=worker), "")
 
-        assert "! embed: 10 calls have failed" in await output("functions", new.name, code=3)
+        assert "! embed: 10 of 10 calls" in await output("functions", new.name, code=3)
         table = json.loads(await output("functions", "--json", old))
         assert (table["functions"][0]["errors"], table["unreported"]) == (10, [])
         nursery.cancel_scope.cancel()

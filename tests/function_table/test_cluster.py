@@ -232,8 +232,9 @@ async def test_worker_is_named_if_calls_fail_only_there(autojump_clock, is_input
 
     assert list(found) == ["errors"]
     assert found["errors"].startswith(
-        "22 calls have failed" if is_input_bad else f"12 of 12 calls on {CALLER} have failed"
+        "22 of 22 calls" if is_input_bad else f"12 of 12 calls on {CALLER} have failed"
     )
+    assert ("other workers" in found["errors"]) is not is_input_bad
 
 
 async def test_free_slots_of_draining_worker_are_not_counted(autojump_clock):
@@ -342,6 +343,7 @@ async def test_frozen_worker_is_known_from_groups(autojump_clock, network):
             ("embed", [ONE], None),
             ("tokens", [ONE], None),
         ]
+        assert problems(table["functions"][0])["timeouts"].startswith(f"no worker responds: {ONE} ")
         nursery.cancel_scope.cancel()
 
 
@@ -358,7 +360,31 @@ async def test_worker_can_refuse_to_report():
         await viewer.wait_for_members("pg", Atom("remote:embed"))
         table = await runtime_of(viewer).function_survey.table()
         assert (table["unreported"], table["functions"][0]["signature"]) == ([worker.name], None)
+        assert table["functions"][0]["problems"] == []
+        assert not runtime_of(viewer).function_survey.is_unanswered
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_silent_worker_beside_others_is_only_a_note(autojump_clock, network, is_known):
+    async with (
+        network.open_node(CALLER) as caller,
+        network.open_node(ONE) as silent,
+        network.open_node(TWO) as other,
+        trio.open_nursery() as nursery,
+    ):
+        for worker in (silent, other):
+            await caller.connect(worker.name)
+            if is_known:
+                await nursery.start(worker.serve, embed)
+        await caller.workers(embed)
+        network.cut(CALLER, ONE)
+        table = await table_of(caller)
+        nursery.cancel_scope.cancel()
+
+    assert not any(row["problems"] for row in table["functions"])
+    assert render_table(table)[-1].startswith(f"No numbers from {ONE}")
+    assert "no functions are served" not in render_table(table)
 
 
 @pytest.mark.parametrize(

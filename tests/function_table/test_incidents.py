@@ -1,6 +1,7 @@
 """What ``barnacle functions`` and the live page say about each kind of incident."""
 
 import logging
+import random
 import re
 import time
 from collections.abc import AsyncIterator
@@ -12,7 +13,7 @@ import pytest
 import trio
 
 from barnacle_trio import Node, RemoteError, current_node, open_node, remote
-from barnacle_trio._function_table.render import add_to_snapshot
+from barnacle_trio._function_table.render import add_to_snapshot, render_table
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.cli import _functions as command
 from tests.metrics.test_metrics import metric_value
@@ -25,6 +26,7 @@ FOREVER = 1e6
 LINE = r"in work \(.*test_incidents\.py:\d+\)"
 
 broken_workers = set()
+hanging_workers = set()
 
 
 @remote(max_concurrent=2, raises=KeyError)
@@ -33,7 +35,7 @@ async def work(seconds: float, error: str = "") -> None:
         raise KeyError(error if error == "listed" else object())
     if error or current_node().name in broken_workers:
         raise OSError("the disk is full")
-    await trio.sleep(seconds)
+    await trio.sleep(FOREVER if current_node().name in hanging_workers else seconds)
 
 
 @remote
@@ -70,6 +72,7 @@ def missing() -> None: ...
 @pytest.fixture(autouse=True)
 def _reset(caplog):
     broken_workers.clear()
+    hanging_workers.clear()
     caplog.set_level(logging.CRITICAL, "barnacle_trio")  # Tracebacks are slow to format.
 
 
@@ -96,6 +99,14 @@ class Cluster:
         for _ in range(count):
             self.nursery.start_soon(call_once)
             await trio.sleep(every)
+
+    async def call_at_random(self, count, *, errors=0.0, hangs=0.0, every=1):
+        """Start calls of which about these shares raise, or hang until their timeout."""
+        chance = random.Random(1)
+        for _ in range(count):
+            draw = chance.random()
+            seconds = FOREVER if draw > 1 - hangs else 0.1
+            await self.call(1, seconds, "unlisted" if draw < errors else "", timeout=1, every=every)
 
     async def call_batch(self, numbers, node):
         """Start calls that form one batch. A zero among ``numbers`` fails all of them."""
@@ -248,17 +259,81 @@ async def no_worker_and_calls_time_out(cluster):
     await cluster.call(10, function=missing, timeout=1)
 
 
-NONE_SUCCEEDED = "in the last minute, and none has succeeded"
+async def bad_inputs_between_good_ones(cluster):
+    await cluster.call(1, 0.1, node=TWO)
+    for _ in range(3):
+        await cluster.call(1, 0.1, node=ONE)
+        await cluster.call(4, 0, "unlisted", node=ONE)
+
+
+async def some_calls_time_out(cluster):
+    await cluster.call(1, 0.1)
+    await cluster.call(20, FOREVER, timeout=1)
+
+
+async def most_calls_fail_everywhere(cluster):
+    await cluster.call_at_random(100, errors=0.7)
+
+
+async def nearly_all_calls_fail_everywhere(cluster):
+    await cluster.call_at_random(100, errors=0.95)
+
+
+async def nearly_all_calls_time_out_everywhere(cluster):
+    await cluster.call_at_random(100, hangs=0.95)
+
+
+async def calls_fail_or_time_out(cluster):
+    await cluster.call_at_random(100, errors=0.55, hangs=0.25)
+
+
+async def one_worker_hangs(cluster):
+    hanging_workers.add(ONE)
+    for node in (ONE, TWO):
+        await cluster.call(12, 0.1, node=node, timeout=1)
+
+
+async def one_worker_fails_at_low_rate(cluster):
+    broken_workers.add(ONE)
+    await cluster.call(50, 0.1, every=30)
+
+
+async def one_worker_fails_among_bad_inputs(cluster):
+    broken_workers.add(ONE)
+    await cluster.call_at_random(150, errors=0.15)
+    await cluster.call(1, 0.1, node=TWO)
+
+
+async def one_worker_fails_beside_streams_that_deliver_until_their_timeout(cluster):
+    broken_workers.add(ONE)
+    await cluster.call(5, 1, function=ticks, node=ONE)
+    await cluster.call(20, 1, function=ticks, timeout=5, node=TWO)
+
+
+async def overload_makes_most_calls_time_out(cluster):
+    await cluster.call(1, FOREVER, timeout=1)
+    await cluster.call(300, 0.5, start_timeout=1, every=0.02)
+
+
 FAILING = "Calls of work are failing"
 TIMING_OUT = "Calls of work are timing out"
 WAITING = "Calls of work are waiting too long"
-ONE_FAILS = f"the last 5 calls on {ONE} have failed, while other workers succeed: see its log"
-TIMED_OUT = f"calls have timed out {NONE_SUCCEEDED} on [^:]+"
-GIVEN_UP = rf"{TIMED_OUT}: calls on \w+@h run until they are given up"
+BOTH = f"{ONE} and 1 more"
+ONE_FAILS = (
+    rf"the last \d+ calls on {ONE} have failed, while other workers succeed: see its log\. After a "
+    "repair, restart it or make one call with --node"
+)
+FAILED = "have failed in the last minute"
+RAISES = "and list expected exceptions in raises"
+FAILED_ON_ONE = f"calls on {ONE} {FAILED}: see its log, {RAISES}"
+FAILED_ON_BOTH = f"calls on {BOTH} {FAILED}: see their logs, {RAISES}"
+TIMED_OUT = "calls on [^:]+ have timed out in the last minute"
+WHERE = r"calls on \w+@h run until they are given up"
+GIVEN_UP = f"{TIMED_OUT}: {WHERE}"
 STALLED = r"no call has ended for \d+ s, and the oldest runs on \w+@h"
 HANGING = rf"{STALLED}, {LINE}\. Unless it hangs.*"
-FAILED_ON_ONE = f"calls have failed {NONE_SUCCEEDED} on {ONE}: see its log"
 ADD_WORKERS = r"work: \d+ calls are waiting, for up to .* s: add workers, or raise max_concurrent"
+MOST = r"work: \d+ of \d+"
 
 INCIDENTS = {
     one_worker_fails: (FAILING, f"work: {ONE_FAILS}"),
@@ -269,26 +344,20 @@ INCIDENTS = {
         f"greeting: {ONE_FAILS}",
     ),
     one_worker_fails_batches: ("Calls of invert are failing", r"invert: the last \d calls on .*"),
-    one_worker_fails_and_sees_no_peers: (FAILING, f"work: 10 {FAILED_ON_ONE}"),
-    all_workers_fail: (
-        FAILING,
-        f"work: 12 calls have failed {NONE_SUCCEEDED} on {ONE} and 1 more: see their logs",
-    ),
-    all_batches_fail_slowly: ("Calls of invert are failing", f"invert: 48 {FAILED_ON_ONE}"),
-    all_streams_fail: (
-        "Calls of ticks are failing",
-        f"ticks: 10 calls have failed {NONE_SUCCEEDED}.*",
-    ),
-    all_calls_time_out: (TIMING_OUT, f"work: 10 {GIVEN_UP}, {LINE}"),
-    burst_times_out_mostly_while_waiting: (TIMING_OUT, f"work: 20 {GIVEN_UP}, {LINE}"),
-    all_streams_time_out: ("Calls of ticks are timing out", f"ticks: 10 {GIVEN_UP}, {LINE}"),
+    one_worker_fails_and_sees_no_peers: (FAILING, f"work: 10 of 10 {FAILED_ON_ONE}"),
+    all_workers_fail: (FAILING, f"work: 12 of 12 {FAILED_ON_BOTH}"),
+    all_batches_fail_slowly: ("Calls of invert are failing", f"invert: 48 of 48 {FAILED_ON_ONE}"),
+    all_streams_fail: ("Calls of ticks are failing", f"ticks: 10 of 10 calls on .* {FAILED}.*"),
+    all_calls_time_out: (TIMING_OUT, f"work: 10 of 10 {GIVEN_UP}, {LINE}"),
+    burst_times_out_mostly_while_waiting: (TIMING_OUT, f"work: 20 of 20 {GIVEN_UP}, {LINE}"),
+    all_streams_time_out: ("Calls of ticks are timing out", f"ticks: 10 of 10 {GIVEN_UP}, {LINE}"),
     all_slots_hang_and_calls_wait: (WAITING, f"work: 16 calls are waiting, for .* s: {HANGING}"),
     all_streams_hang_and_one_reader_leaves: (
         "Calls of ticks are timing out",
-        f"ticks: 10 {GIVEN_UP}, {LINE}",
+        f"ticks: 10 of 11 {GIVEN_UP}, {LINE}",
     ),
-    all_slots_hang_and_waiting_calls_time_out: (TIMING_OUT, rf"work: \d+ {TIMED_OUT}: {HANGING}"),
-    all_slots_hang_and_calls_are_shed: (TIMING_OUT, rf"work: \d+ {TIMED_OUT}: {HANGING}"),
+    all_slots_hang_and_waiting_calls_time_out: (TIMING_OUT, f"{MOST} {TIMED_OUT}: {HANGING}"),
+    all_slots_hang_and_calls_are_shed: (TIMING_OUT, f"{MOST} {TIMED_OUT}: {HANGING}"),
     all_slots_are_stuck: (
         "Calls of stubborn are waiting too long; cancelled calls of stubborn are stuck",
         rf"stubborn: 15 calls are waiting, .*: {STALLED}, in stubborn .+\n! .*2 calls are stuck",
@@ -303,6 +372,26 @@ INCIDENTS = {
         "Calls of missing are timing out",
         "missing: 10 calls were given up in the last minute, and no node serves it",
     ),
+    bad_inputs_between_good_ones: (FAILING, f"work: 12 of 16 {FAILED_ON_ONE}"),
+    some_calls_time_out: (TIMING_OUT, f"work: 20 of 21 {GIVEN_UP}, {LINE}"),
+    most_calls_fail_everywhere: (FAILING, f"{MOST} {FAILED_ON_BOTH}"),
+    nearly_all_calls_fail_everywhere: (FAILING, f"{MOST} {FAILED_ON_BOTH}"),
+    nearly_all_calls_time_out_everywhere: (TIMING_OUT, f"{MOST} {GIVEN_UP}, {LINE}"),
+    calls_fail_or_time_out: (
+        FAILING,
+        f"{MOST} calls on {BOTH} have failed or timed out .*, {RAISES}; {WHERE}, {LINE}",
+    ),
+    one_worker_hangs: (
+        TIMING_OUT,
+        f"work: 12 of 12 calls on {ONE} have timed out .*, while other workers .*: {WHERE}, {LINE}",
+    ),
+    one_worker_fails_at_low_rate: (FAILING, f"work: {ONE_FAILS}"),
+    one_worker_fails_among_bad_inputs: (FAILING, f"work: {ONE_FAILS}"),
+    one_worker_fails_beside_streams_that_deliver_until_their_timeout: (
+        "Calls of ticks are failing",
+        f"ticks: {ONE_FAILS}",
+    ),
+    overload_makes_most_calls_time_out: (TIMING_OUT, f"{MOST} {TIMED_OUT}: most waited for a .*"),
 }
 
 
@@ -364,18 +453,6 @@ async def only_bad_inputs_but_few(cluster):
     await cluster.call(9, 0, "unlisted", node=ONE)
 
 
-async def bad_inputs_between_good_ones(cluster):
-    await cluster.call(1, 0.1, node=TWO)
-    for _ in range(3):
-        await cluster.call(1, 0.1, node=ONE)
-        await cluster.call(4, 0, "unlisted", node=ONE)
-
-
-async def some_calls_time_out(cluster):
-    await cluster.call(1, 0.1)
-    await cluster.call(20, FOREVER, timeout=1)
-
-
 async def callers_cancel_before_timeout(cluster):
     await cluster.call(20, FOREVER, timeout=10, cancel_after=2)
     # Most of these are cancelled while they wait.
@@ -430,6 +507,35 @@ async def repaired_worker_passes_its_trial(cluster):
     await cluster.call(200, 0.1, every=0.2)
 
 
+async def many_bad_inputs(cluster):
+    await cluster.call_at_random(100, errors=0.3)
+
+
+async def bad_inputs_reach_both_workers_and_then_no_call_comes(cluster):
+    for node, count in (ONE, 5), (TWO, 2):
+        await cluster.call(1, 0.1, node=node)
+        await cluster.call(count, 0, "unlisted", node=node)
+    await trio.sleep(70)
+
+
+async def shared_outage_has_ended(cluster):
+    await cluster.call(5, 0.1)
+    broken_workers.add(ONE)
+    await cluster.call(80, 0.1)  # Its trials have become rare.
+    broken_workers.add(TWO)
+    await cluster.call(4, 0.1)
+    broken_workers.clear()
+    await cluster.call(35, 0.1, every=2)
+
+
+async def calls_are_cancelled_on_one_worker_and_shed_at_the_caller(cluster):
+    await cluster.call(40, 0.1, node=TWO, every=0.2)
+    await cluster.call(12, FOREVER, node=ONE, cancel_after=0.5)
+    await cluster.call(2, 5, node=ONE)
+    await cluster.call(12, 0.1, node=ONE, start_timeout=0.1, every=0.2)
+    await trio.sleep(5)
+
+
 @pytest.mark.parametrize(
     "case",
     [
@@ -442,8 +548,6 @@ async def repaired_worker_passes_its_trial(cluster):
         bad_requests_beside_streams_that_deliver,
         streams_deliver_until_their_timeout,
         only_bad_inputs_but_few,
-        bad_inputs_between_good_ones,
-        some_calls_time_out,
         callers_cancel_before_timeout,
         callers_cancel_behind_long_calls,
         calls_time_out_behind_burst_of_slow_ones,
@@ -452,6 +556,10 @@ async def repaired_worker_passes_its_trial(cluster):
         readers_leave_streams_early,
         repaired_worker,
         repaired_worker_passes_its_trial,
+        many_bad_inputs,
+        bad_inputs_reach_both_workers_and_then_no_call_comes,
+        shared_outage_has_ended,
+        calls_are_cancelled_on_one_worker_and_shed_at_the_caller,
     ],
 )
 async def test_healthy_cluster_is_not_marked(autojump_clock, diagnose, case):
@@ -478,6 +586,56 @@ async def test_worker_is_named_from_fifth_failure_until_next_success(autojump_cl
         assert await state() == (3, 5)
         await cluster.call(1, 0, "listed", node=ONE)
         assert await state() == (0, 0)
+
+
+# -- Notes ----------------------------------------------------------------------------------------
+
+
+async def calls_hang_in_cancel_scope(cluster):
+    await cluster.call(10, 0.1, node=TWO)
+    await cluster.call(10, FOREVER, node=ONE, cancel_after=1)
+
+
+async def calls_hang_in_run_many(cluster):
+    async with cluster.caller.run_many(work.options(node=ONE, timeout=1), [FOREVER] * 10) as done:
+        assert len([job async for job in done]) == 10
+
+
+async def few_calls_are_cancelled(cluster):
+    await cluster.call(9, FOREVER, node=ONE, cancel_after=1)
+
+
+async def cancelling_worker_also_succeeds(cluster):
+    await cluster.call(1, 0.1, node=ONE)
+    await calls_hang_in_cancel_scope(cluster)
+
+
+async def readers_leave_silent_streams(cluster):
+    await cluster.call(20, FOREVER, function=ticks, node=ONE, cancel_after=1)
+
+
+@pytest.mark.parametrize(
+    ("case", "has_note"),
+    [
+        (calls_hang_in_cancel_scope, True),
+        (calls_hang_in_run_many, True),
+        (few_calls_are_cancelled, False),
+        (cancelling_worker_also_succeeds, False),
+        (readers_leave_silent_streams, False),
+    ],
+)
+async def test_note_shows_where_cancelled_calls_hang(autojump_clock, diagnose, case, has_note):
+    async with open_incident() as cluster:
+        await case(cluster)
+        await trio.sleep(1)
+        table = await runtime_of(cluster.caller).function_survey.table()
+        notes = add_to_snapshot(cluster.caller.status().as_json(), table)["functions"]["notes"]
+        code, remarks, _headline = await diagnose(cluster.caller)
+
+    assert (code, remarks, len(notes)) == (0, "", has_note)
+    for note in notes:
+        assert re.fullmatch(rf"work: 10 calls were cancelled on {ONE} .*: {WHERE}, {LINE}\.", note)
+        assert render_table(table)[-1] == note
 
 
 # -- Real processes -------------------------------------------------------------------------------
@@ -510,7 +668,7 @@ async def test_no_line_is_blamed_for_calls_in_processes(diagnose):
         await Cluster(caller, [worker], nursery).call(10, function=compute, timeout=2, every=0)
         await trio.sleep(3)
         _code, remarks, _headline = await diagnose(worker)
-    assert re.fullmatch(f"! compute: 10 {GIVEN_UP}", remarks), remarks
+    assert re.fullmatch(f"! compute: 10 of 10 {GIVEN_UP}", remarks), remarks
 
 
 @pytest.mark.slow
@@ -518,7 +676,7 @@ async def test_no_line_is_blamed_for_calls_in_processes(diagnose):
     ("faults", "remark", "headline"),
     [
         (["raises", "none"], "the last 6 calls on {} have failed", "are failing"),
-        (["raises", "raises"], f"12 calls have failed {NONE_SUCCEEDED}", "are failing"),
+        (["raises", "raises"], f"12 of 12 calls on .* {FAILED}", "are failing"),
         (["hangs", "hangs"], r"until they are given up, in price \(.*shop.py:10\)", "timing out"),
     ],
     ids=["one fails", "all fail", "all time out"],
