@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Iterator
 from logging.handlers import QueueHandler
+from stat import S_ISREG
+from typing import Any
 
 from barnacle_trio._errors import printable
 from barnacle_trio._util.workarounds.logging_config import (
@@ -75,7 +78,17 @@ def _is_console(handler: logging.Handler) -> bool:
     """Return whether a handler prints records, and does not just mail them or save them."""
     rich_handler = getattr(sys.modules.get("rich.logging"), "RichHandler", ())
     prints = isinstance(handler, (logging.StreamHandler, QueueHandler, rich_handler))
-    return prints and not isinstance(handler, logging.FileHandler)
+    return prints and not isinstance(handler, logging.FileHandler) and not _has_own_file(handler)
+
+
+def _has_own_file(handler: Any) -> bool:
+    """Return whether a handler's stream is a regular file other than the standard streams."""
+    try:
+        status = os.fstat(handler.stream.fileno())
+        standard = [os.fstat(stream.fileno()) for stream in (sys.stdout, sys.stderr)]
+    except (AttributeError, OSError, ValueError):  # One of the streams has no open file.
+        return False
+    return S_ISREG(status.st_mode) and not any(os.path.samestat(status, s) for s in standard)
 
 
 def _accepts(handler: logging.Handler, record: logging.LogRecord) -> bool:

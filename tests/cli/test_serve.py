@@ -1,5 +1,6 @@
 """`barnacle serve`, as a real process that gets real signals."""
 
+import logging
 import os
 import queue
 import re
@@ -24,6 +25,7 @@ from barnacle_trio import (
 )
 from barnacle_trio.cli._modules import load_functions
 from barnacle_trio.cli._shutdown import REPEATED_SIGNAL_SECONDS
+from barnacle_trio.cli._worker_log import _is_console
 from tests.blocking.programs import require_modules
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
@@ -384,6 +386,7 @@ async def test_record_is_printed_once(write_modules, tmp_path, setup, call, pref
         ("RichHandler(console=Console(stderr=True))", "setLevel('INFO')", ["paid", "placed"]),
         ("logging.FileHandler('audit.log')", "setLevel('INFO')", ["placed"]),
         ("logging.FileHandler('audit.log')", "setLevel('ERROR')", ["paid", "placed"]),
+        ("logging.StreamHandler(open('audit.log', 'a'))", "setLevel('INFO')", ["placed"]),
         ("logging.NullHandler()", "setLevel('INFO')", ["paid", "placed"]),
         ("QueueHandler(Queue())", "setLevel('INFO')", []),
         ("QueueHandler(Queue())", "setLevel('ERROR')", ["paid", "placed"]),
@@ -399,6 +402,16 @@ async def test_handlers_decide_what_is_printed(write_modules, tmp_path, handler,
     log = await log_of(write_modules, tmp_path, setup, "log.info('order paid')")
     assert re.findall(r"order (\w+)", log) == printed
     assert "is leaving" in log
+
+
+def test_standard_stream_in_a_file_is_a_console(tmp_path, monkeypatch):
+    with (tmp_path / "out").open("w") as out, (tmp_path / "out").open("a") as same_file:
+        monkeypatch.setattr(sys, "stdout", out)
+        monkeypatch.setattr(sys, "stderr", sys.__stderr__)
+        assert _is_console(logging.StreamHandler(out))
+        assert _is_console(logging.StreamHandler(same_file))
+        monkeypatch.setattr(sys, "stdout", sys.__stdout__)
+        assert not _is_console(logging.StreamHandler(out))
 
 
 async def test_control_characters_stay_text(write_modules, tmp_path):
