@@ -8,6 +8,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from typing import Any
 
 import trio
@@ -111,14 +112,24 @@ def _borrow_caches() -> Iterator[None]:
         with suppress(Exception):  # Only a function that uses a misconfigured cache should fail.
             if alias not in backends:
                 backends[alias] = caches.create_connection(alias)
-                for name in _CACHE_ATTRIBUTES:  # The import may have changed them.
-                    setattr(backends[alias], name, getattr(caches[alias], name))
+            attributes = _attributes_of_import(alias)
             caches[alias] = backends[alias]
+            for name, value in attributes.items():  # An earlier call may have changed them.
+                setattr(backends[alias], name, value)
     try:
         yield
     finally:
         _close_all(backends.values())
         _idle_caches.append(backends)
+
+
+@cache
+def _attributes_of_import(alias: str) -> dict[str, Any]:
+    """Return the attributes of a cache before the first call. The import may have changed them."""
+    from django.core.cache import caches
+
+    backend = caches[alias]
+    return {name: getattr(backend, name) for name in _CACHE_ATTRIBUTES if hasattr(backend, name)}
 
 
 def _close_all(connections: Iterable[Any]) -> None:

@@ -141,6 +141,31 @@ async def test_cache_of_the_import_with_a_fake_asgiref_version(version, is_share
     assert result.stdout.decode().split() == ["shop", str(is_shared)]
 
 
+TENANTS = """
+import contextvars
+from django.conf import settings
+from django.core.cache import cache
+from barnacle_trio.cli._django import fresh_connections
+
+settings.configure()
+cache.key_prefix = "shop"
+
+def call(tenant):
+    with fresh_connections():
+        print(cache.key_prefix, cache.version)
+        cache.key_prefix, cache.version = tenant, 7
+
+for tenant in ("first", "second"):
+    contextvars.copy_context().run(call, tenant)
+"""
+
+
+async def test_cache_attributes_of_a_call_do_not_reach_the_next():
+    require_modules("django")
+    result = await trio.run_process([sys.executable, "-c", TENANTS], capture_stdout=True)
+    assert result.stdout.decode().splitlines() == ["shop 1", "shop 1"]
+
+
 async def test_documented_decorator(server, tmp_path):
     [block] = [block for block in blocks("py") if "def fresh_connections" in block.text]
     script = tmp_path / "worker.py"
