@@ -138,6 +138,20 @@ def test_bug_is_reported_in_the_context_of_its_call(shape, place, records, sentr
         assert exception["stacktrace"]["frames"][-1]["function"] == "divide"
 
 
+async def test_calls_get_no_scope_unless_sentry_is_initialized():
+    sentry_sdk = pytest.importorskip(
+        "sentry_sdk", reason="it needs Sentry (pip install sentry-sdk)"
+    )
+
+    @remote
+    async def scope_id() -> int:
+        return id(sentry_sdk.get_isolation_scope())
+
+    with sentry_sdk.isolation_scope() as scope:
+        async with open_worker(scope_id) as node:
+            assert await node.run(scope_id) == id(scope)
+
+
 def call_data(event):
     """Return the user, the tags and the program's breadcrumbs of a Sentry event."""
     crumbs = event.get("breadcrumbs", {}).get("values", [])
