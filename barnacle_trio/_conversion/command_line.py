@@ -260,7 +260,8 @@ def intended_name(typed: str, names: Iterable[str]) -> str | None:
     """Return the name that differs from ``typed`` only in case, ``-`` and ``_``, or None."""
 
     def letters(name: str) -> str:
-        return name.replace("-", "").replace("_", "").lower()
+        prefix = "_" if name.startswith("_") else ""  # ``_id`` is another name than ``id``.
+        return prefix + name.replace("-", "").replace("_", "").lower()
 
     wanted = letters(typed)
     return next((name for name in names if letters(name) == wanted), None)

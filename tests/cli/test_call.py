@@ -207,6 +207,7 @@ def test_misspelled_field_is_refused(text, annotation, position, style):
     ("text", "annotation", "expected"),
     [
         ('{"force": true}', Purge, Purge()),
+        ('{"_kind": "other"}', Purge, Purge()),
         ('{"dry_run": true, "dryrun": false}', Purge, Purge(dry_run=True)),
         (json.dumps('{"dryrun": true}'), Purge | str, '{"dryrun": true}'),
     ],
