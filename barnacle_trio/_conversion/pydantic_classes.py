@@ -57,9 +57,19 @@ def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[st
     names = {name: name for name in fields}
     if not (config.get("validate_by_name") or config.get("populate_by_name")):
         for name, field in fields.items():
-            aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+            # Before 2.12, the fields of a dataclass lack their generated aliases.
+            given = field.validation_alias or _generate_alias(config.get("alias_generator"), name)
+            aliases = getattr(given, "choices", [given])
             names[name] = next((alias for alias in aliases if isinstance(alias, str)), name)
     return names
+
+
+def _generate_alias(generator: Any, name: str) -> Any:
+    """Return the validation alias from a function or an ``AliasGenerator``, if there is one."""
+    if generator is None or callable(generator):
+        return generator and generator(name)
+    alias, validation_alias, _serialization_alias = generator.generate_aliases(name)
+    return validation_alias or alias
 
 
 def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:

@@ -350,6 +350,20 @@ def test_pydantic_dataclass_with_aliases():
     assert to_term(row, Row) == atom_map(first_name=b"Ann", class_=b"a", size=2)
 
 
+@pytest.mark.parametrize(
+    "generator",
+    [to_camel, pydantic.AliasGenerator(to_camel), pydantic.AliasGenerator(str.upper, to_camel)],
+    ids=["function", "alias", "validation alias"],
+)
+def test_generated_aliases_with_fake_fields_of_pydantic_2_11(generator):
+    @pydantic.dataclasses.dataclass(config={"alias_generator": generator})
+    class Row:
+        first_name: str = ""
+
+    Row.__pydantic_fields__["first_name"].validation_alias = None
+    assert_arrives(Row(firstName="Ann"), Row)
+
+
 def test_unresolved_annotation_is_refused():
     assert "annotations of Unresolved: name 'Missing'" in annotation_error(Unresolved)
 
