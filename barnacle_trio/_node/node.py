@@ -1085,7 +1085,8 @@ class Node:
 
         If this node loses the name, it cancels the job and stands by again. This happens after a
         partition, when too few nodes are connected, or when no connected node stores names. During
-        a partition, each side may run the job, unless ``at_least`` is more than half of all nodes.
+        a partition, each side may run the job. If ``at_least`` is more than half of all nodes, the
+        smaller side cancels it, but possibly a moment after the larger side has started it.
 
         Args:
           name: any term, usually an `Atom`.
