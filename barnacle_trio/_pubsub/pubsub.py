@@ -80,10 +80,11 @@ class _Subscription:
 
     async def watch(self) -> None:
         """Report the drops once the buffer has capacity, because no further message may come."""
-        while self.missed:
+        await trio.sleep(MISSED_CHECK_INTERVAL)
+        while self.missed and self.free_slots <= 0:
             await trio.sleep(MISSED_CHECK_INTERVAL)
-            if self.missed and self.free_slots > 0:
-                self._send_missed()
+        if self.missed:
+            self._send_missed()
         self.is_watched = False
 
     def close(self) -> None:
