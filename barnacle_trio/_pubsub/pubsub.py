@@ -78,13 +78,13 @@ class _Subscription:
         self.channel.send_nowait(message)
         return True
 
-    async def watch(self) -> None:
+    async def watch(self) -> None:  # noqa: ASYNC910 - it is a task of its own
         """Report the drops once the buffer has capacity, because no further message may come."""
-        await trio.sleep(MISSED_CHECK_INTERVAL)
-        while self.missed and self.free_slots <= 0:
+        while self.missed:
             await trio.sleep(MISSED_CHECK_INTERVAL)
-        if self.missed:
-            self._send_missed()
+            # If this took the only free slot, a subscriber that stays slow would get no messages.
+            if self.missed and self.free_slots > 1:
+                self._send_missed()
         self.is_watched = False
 
     def close(self) -> None:
@@ -327,9 +327,9 @@ async def open_pubsub(node: Node, name: str, *, pool_size: int = 1) -> AsyncGene
             await stack.enter_async_context(_open_adapter(pubsub, node, number))
             for number in range(1, size + 1)
         ]
-        stack.callback(pubsub.close)
 
         nursery = await stack.enter_async_context(open_background("open_pubsub", NodeCrashed))
+        stack.callback(pubsub.close)  # It must start no task once the nursery is closed.
         pubsub._nursery = nursery
         nursery.start_soon(_serve, pubsub, node, adapters)
         yield pubsub

@@ -1,5 +1,7 @@
 """Tests of `open_pubsub`, with a stand-in for the Phoenix adapter and among Python nodes."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
@@ -290,6 +292,43 @@ async def test_subscriber_that_stays_slow_can_account_for_all_messages(pubsubs, 
             expected += message.count if isinstance(message, MissedMessages) else 1
             await trio.sleep(0.07)
     assert expected == 500
+
+
+async def test_very_slow_subscriber_still_gets_messages(single_node, autojump_clock, nursery):
+    async def publish():
+        with suppress(trio.ClosedResourceError):
+            while True:
+                await pubsub.broadcast("t", 1)
+                await trio.sleep(0.1)
+
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t", max_buffer_size=3) as messages,
+    ):
+        nursery.start_soon(publish)
+        received = []
+        for _ in range(20):
+            await trio.sleep(1)
+            received.append(await messages.receive())
+    assert received[10:].count(1) >= 4
+
+
+async def test_broadcast_while_pubsub_closes_raises_only_that_it_is_closed(single_node):
+    async def overflow(ticks, *, task_status):
+        async with pubsub.subscribe("t", max_buffer_size=2):
+            await pubsub.broadcast("t", 1)
+            await pubsub.broadcast("t", 2)
+            task_status.started()
+            for _ in range(ticks):
+                await trio.lowlevel.checkpoint()
+            with suppress(trio.ClosedResourceError):
+                await pubsub.direct_broadcast(single_node.name, "t", 3)
+
+    for ticks in list(range(8)) * 4:
+        async with trio.open_nursery() as outer, open_pubsub(single_node, NAME) as pubsub:
+            await outer.start(overflow, ticks)
+        with pytest.raises(trio.ClosedResourceError):
+            await pubsub.broadcast("t", 4)
 
 
 async def test_drops_are_reported_when_node_drains(single_node):
