@@ -6,12 +6,9 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import trio
 
-from barnacle_trio import NodeName, epmd, open_barnacle, open_node
-from barnacle_trio.cli import _options
-from barnacle_trio.cli._console import CommandError
-from barnacle_trio.cli._options import ConnectOptions, choose_local_host
+from barnacle_trio import epmd, open_barnacle, open_node
+from barnacle_trio.cli._options import choose_local_host
 from tests.remote.shop import nap
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import barnacle, tls_flags
@@ -64,26 +61,20 @@ async def test_commands_with_a_certificate_for_a_host_name(lab, nursery, check_n
             assert (result.code, result.err) == (0, ""), result
 
 
-async def test_fake_slow_probe_shares_the_timeout_of_its_command(lab, monkeypatch, autojump_clock):
-    async def choose_host(*_args):
-        await trio.sleep(7)
-        return "127.0.0.1"
-
-    monkeypatch.setattr(ConnectOptions, "choose_host", choose_host)
-    monkeypatch.setattr(_options, "read_tls_variables", lab.options)
-    monkeypatch.setattr(_options, "open_node", lambda *_args, **options: options["connect_timeout"])
-    peer = NodeName("frozen@127.0.0.1")
-    assert await ConnectOptions().open(peer, cookie=COOKIE, timeout=10) == 3
-    with pytest.raises(CommandError, match="no answer within 7 s"):
-        await ConnectOptions().open(peer, cookie=COOKIE, timeout=7)
-
-
-async def test_call_does_not_wait_twice_for_a_node_that_never_answers(lab):
+@pytest.mark.parametrize("words", ["ping", "call nap 0 --node"])
+async def test_command_does_not_dial_again_after_an_unanswered_probe(lab, words):
     flags = tls_flags(lab.options("ops.example", file="ops"))
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        options = ("--fixed-port", silent.getsockname()[1], "--timeout", "1", *flags)
-        result = await barnacle("call", "nap", "--node", "frozen@127.0.0.1", *options)
-    assert re.search(r"any node within 0\.\d s|no answer within 1 s", result.err), result
+    # As for a frozen node, the kernel accepts connections to this socket, and nothing reads them.
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        options = ("--fixed-port", frozen.getsockname()[1], "--timeout", "2", *flags)
+        result = await barnacle(*words.split(), "frozen@127.0.0.1", *options)
+        assert result.code == 1
+        assert re.search("does not answer the TLS handshake|no answer within 2 s", result.err)
+
+        frozen.setblocking(False)
+        frozen.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            frozen.accept()
 
 
 async def test_wrong_cookie_is_not_blamed_on_the_host_name(lab):
