@@ -117,3 +117,4 @@ async def test_plain_function_may_return_awaitable(autojump_clock):
 
     result = await run_once(ScriptedStrategy([A]), custom_transport(base, connect=connect))
     assert result.nodes == {A}
+    await custom_transport(base, connect=connect).connect(name=A)
