@@ -8,7 +8,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from typing import Any
 
 import trio
@@ -24,6 +23,7 @@ _CACHE_ATTRIBUTES = ("default_timeout", "key_func", "key_prefix", "version")
 
 _this_thread = threading.local()
 _idle_caches: list[dict[str, Any]] = []  # The backends, by alias, of calls that have ended.
+_initial_attributes: dict[str, dict[str, Any]] = {}  # By alias, as the import has left them.
 
 
 def set_up() -> None:
@@ -112,24 +112,16 @@ def _borrow_caches() -> Iterator[None]:
         with suppress(Exception):  # Only a function that uses a misconfigured cache should fail.
             if alias not in backends:
                 backends[alias] = caches.create_connection(alias)
-            attributes = _attributes_of_import(alias)
+                found = {name: getattr(caches[alias], name, None) for name in _CACHE_ATTRIBUTES}
+                _initial_attributes.setdefault(alias, found)
             caches[alias] = backends[alias]
-            for name, value in attributes.items():  # An earlier call may have changed them.
+            for name, value in _initial_attributes[alias].items():  # A call may have changed them.
                 setattr(backends[alias], name, value)
     try:
         yield
     finally:
         _close_all(backends.values())
         _idle_caches.append(backends)
-
-
-@cache
-def _attributes_of_import(alias: str) -> dict[str, Any]:
-    """Return the attributes of a cache before the first call. The import may have changed them."""
-    from django.core.cache import caches
-
-    backend = caches[alias]
-    return {name: getattr(backend, name) for name in _CACHE_ATTRIBUTES if hasattr(backend, name)}
 
 
 def _close_all(connections: Iterable[Any]) -> None:
