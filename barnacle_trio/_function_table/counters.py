@@ -111,8 +111,8 @@ class RecentCount:
         if len(self._steps) > MAX_STEPS:
             del self._steps[next(iter(self._steps))]
 
-    def recent(self, now: float) -> int:
-        return sum(count for end, count in self._steps.items() if end > now - WINDOW_SECONDS)
+    def recent(self, now: float, seconds: float = WINDOW_SECONDS) -> int:
+        return sum(count for end, count in self._steps.items() if end > now - seconds)
 
 
 class FunctionCounters:

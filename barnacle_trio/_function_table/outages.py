@@ -19,8 +19,7 @@ HEALTHY_SHARE = 0.1
 MIN_CALLS = 10  # Fewer calls in a minute could be bad inputs, or chance.
 # Calls seem to hang if none has ended for this many seconds, and for twice their usual run time.
 MIN_STALL_SECONDS = 10.0
-# Calls that time out behind hanging ones are an outage after this many seconds. Until then, it
-# could be a burst of slow calls.
+# Waiting calls that time out are an outage after this many seconds. Until then, it may be a burst.
 OUTAGE_STALL_SECONDS = 30.0
 
 
@@ -43,8 +42,9 @@ def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> 
     """Describe a function whose calls mostly go wrong, over all its workers."""
     workers = activity.values()
     is_stalled = _stall_seconds(row, activity) > OUTAGE_STALL_SECONDS
-    is_too_slow = any(worker.cancelled for worker in workers)
-    timeouts = sum(worker.timeouts for worker in workers) if is_stalled or is_too_slow else 0
+    is_too_slow = sum(w.cancelled for w in workers) > sum(w.successes for w in workers)
+    is_lasting = is_stalled or is_too_slow or any(worker.is_overloaded for worker in workers)
+    timeouts = sum(worker.timeouts if is_lasting else worker.own_timeouts for worker in workers)
     errors = sum(worker.errors for worker in workers)
     calls = timeouts + sum(worker.calls - worker.own_timeouts for worker in workers)
     is_minority = _has_success(activity) and errors + timeouts <= FAILING_SHARE * calls
@@ -83,8 +83,8 @@ def _failure_streak(activity: Mapping[str, Activity]) -> dict[str, str]:
     """Name a worker whose latest calls have all failed. Callers avoid it, so it gets few calls."""
     streaks = {node: worker.consecutive_errors for node, worker in activity.items()}
     failing = [node for node in streaks if streaks[node] >= FAILING_STREAK]
-    others = (w for node, w in activity.items() if not streaks[node])
-    shares = [_wrong_share(worker) for worker in others if worker.has_succeeded(SUCCESS_LIFETIME)]
+    others = (w for n, w in activity.items() if not streaks[n] and _wrong_share(w) <= FAILING_SHARE)
+    shares = [w.errors / max(1, w.calls) for w in others if w.has_succeeded(SUCCESS_LIFETIME)]
     # If the other workers often fail too, it takes a longer streak to rule out chance.
     chance = min(shares, default=1.0) ** max(streaks.values(), default=0)
     if not failing or chance >= HEALTHY_SHARE**FAILING_STREAK:
@@ -133,11 +133,11 @@ def name_nodes(nodes: Sequence[str]) -> str:
 
 
 def _describe_timeouts(activity: Mapping[str, Activity]) -> str:
-    text = _where(*max(activity.items(), key=lambda item: item[1].cancelled))
-    have_waited = sum(w.waiting_timeouts - w.own_timeouts for w in activity.values()) > 0
-    if have_waited and _has_success(activity):
-        return f"most waited for a slot, so the function may need more; some {text}"
-    return text
+    node, worker = max(activity.items(), key=lambda item: item[1].cancelled)
+    if worker.cancelled > worker.successes or not any(w.is_overloaded for w in activity.values()):
+        return _where(node, worker)
+    doubt = f", unless calls hang in {worker.timeout_location}" if worker.timeout_location else ""
+    return f"add workers, or raise max_concurrent{doubt}"
 
 
 def _where(node: str, worker: Activity) -> str:

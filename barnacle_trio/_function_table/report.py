@@ -35,8 +35,8 @@ class Activity(NamedTuple):
     """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call.
 
     ``problems`` has the kind and the description of each problem that the worker has logged.
-    ``timeouts`` includes ``waiting_timeouts``, which each caller reports to one worker.
-    ``interrupted`` counts the calls that were cancelled while they ran, before their timeout.
+    ``timeouts`` includes ``waiting_timeouts``, which each caller reports to one worker. If those
+    persist, it ``is_overloaded``. ``interrupted`` counts other cancellations of running calls.
     ``stall_seconds`` is the time for which calls have run without any ending, and
     ``stall_location`` the line of the oldest. Unlike ``errors``, ``consecutive_errors`` and
     ``failures`` count a batch once. Nodes before 1.0 omit the fields after ``problems``, and
@@ -64,6 +64,7 @@ class Activity(NamedTuple):
     waiting_timeouts: int = 0
     interrupted: int = 0
     may_be_stream: bool = True
+    is_overloaded: bool = False
 
     @property
     def runs(self) -> int:
@@ -178,7 +179,7 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
 
         columns = (_text, _count, _number, _run_times, _count, _count, _count, _number, _text)
         health_columns = (_count, _optional_number, _count, _text, _number, _text, _count)
-        later_columns = (*health_columns, _count, _count, _count, bool)
+        later_columns = (*health_columns, _count, _count, _count, bool, bool)
         rows = _rows(fields["activity"], max_rows, *columns, _problems, *later_columns)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)

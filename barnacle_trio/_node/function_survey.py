@@ -67,7 +67,7 @@ class FunctionSurvey:
         self._call = call
         self._max_bytes = max_bytes
 
-        # Whether peers were asked for the last table, and none of them responded in time.
+        # Whether all peers were asked for the last table, and none of them responded in time.
         self.is_unanswered = False
         self._lock = trio.Lock()
         self._table: dict[str, Any] = {}
@@ -118,9 +118,9 @@ class FunctionSurvey:
         # Hidden peers come last. Most are clients, whose queues their workers report too.
         peers = [conn for conn in self._view.connections() if not conn.capabilities.is_foreign]
         peers.sort(key=lambda conn: conn.hidden)
-        reports, silent = await self._request_reports(
-            [c.peer.name for c in peers if not c.capabilities.is_beam]
-        )
+        asked = [conn.peer.name for conn in peers if not conn.capabilities.is_beam]
+        self.is_unanswered = len(asked) == len(peers) > 0  # Until the first response.
+        reports, silent = await self._request_reports(asked)
         self._known = {report.digest: report.declared for report in reports.values()}
 
         others = [conn.peer.name for conn in peers if conn.peer.name not in reports]
@@ -136,7 +136,6 @@ class FunctionSurvey:
         pending = iter(peers)
         reports: dict[str, Report] = {}
         silent: set[str] = set()
-        self.is_unanswered = bool(peers)
 
         async def request_pending() -> None:
             await trio.lowlevel.checkpoint()

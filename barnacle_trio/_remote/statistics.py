@@ -8,6 +8,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -23,7 +24,7 @@ from barnacle_trio._function_table.counters import (
     RecentCount,
     RunResult,
 )
-from barnacle_trio._function_table.outages import MIN_STALL_SECONDS
+from barnacle_trio._function_table.outages import MIN_STALL_SECONDS, OUTAGE_STALL_SECONDS
 from barnacle_trio._function_table.report import (
     MAX_NUMBER,
     MAX_SIGNATURE_CHARS,
@@ -72,9 +73,8 @@ class FunctionStatistics:
         signature = definition.signature.text.removeprefix(definition.label)[:MAX_SIGNATURE_CHARS]
         declared = Declared(name, signature, slots)
         running = self._host.executors.running
-        self.served[name] = ServedFunction(
-            declared, batch, self.counters[name], running, is_stream=definition.signature.is_stream
-        )
+        self.served[name] = ServedFunction(declared, batch, self.counters[name], running)
+        self.served[name].is_stream = definition.signature.is_stream
         try:
             yield self.served[name]
         finally:
@@ -175,16 +175,10 @@ class ServedFunction:
     """Collects the statistics of one served function, as the `WorkerObserver` of its worker."""
 
     def __init__(
-        self,
-        declared: Declared,
-        batch: int,
-        counters: FunctionCounters,
-        running: RunningCalls,
-        *,
-        is_stream: bool,
+        self, declared: Declared, batch: int, counters: FunctionCounters, running: RunningCalls
     ) -> None:
         self.declared = declared
-        self._is_stream = is_stream
+        self.is_stream = False
         self.worker: JobWorker | None = None
         self._batch = batch
         self._next_batch_check = -math.inf
@@ -214,7 +208,7 @@ class ServedFunction:
         self._cancelled.add(now, 1)
         if is_timeout:
             self._timeouts.add(now, 1)
-        elif is_running and not self._is_stream:  # A reader may leave a stream at any time.
+        elif is_running and not self.is_stream:  # A reader may leave a stream at any time.
             self._interrupted.add(now, 1)
         else:
             return
@@ -288,6 +282,7 @@ class ServedFunction:
         runs = self._counters.recent_runs(now)
         problems = {"deadlock": worker.deadlock, "batch": self._batch_problem(now)}
         succeeded_at, earlier_failures = max([self._success, *self._deliveries.values()])
+        waiting = partial(self._waiting_timeouts.recent, now)
         activity = Activity(
             self.declared.name,
             worker.used_slots,
@@ -301,9 +296,11 @@ class ServedFunction:
             timeouts=self._timeouts.recent(now),
             failures=self._recent_failures.recent(now),
             successes=runs.results["ok"],
-            waiting_timeouts=self._waiting_timeouts.recent(now),
+            waiting_timeouts=waiting(),
             interrupted=self._interrupted.recent(now),
-            may_be_stream=self._is_stream,
+            may_be_stream=self.is_stream,
+            # Some timeouts are older than a burst would be, and they have not stopped.
+            is_overloaded=waiting() > waiting(OUTAGE_STALL_SECONDS) and waiting(STEP_SECONDS) > 0,
         )
         if activity.timeouts or activity.interrupted:
             activity = activity._replace(timeout_location=self._timeout_location)

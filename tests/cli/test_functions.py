@@ -9,7 +9,7 @@ import trio
 from barnacle_trio import blocking, epmd, open_node, remote
 from barnacle_trio._node.status_service import StatusService
 from tests.remote.shop import nap, tokens
-from tests.support.beam import COOKIE, unique
+from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, output
 from tests.support.process import until
 
@@ -93,3 +93,17 @@ async def test_command_fails_if_all_nodes_fake_silence(monkeypatch):
     monkeypatch.setattr(StatusService, "_handle_call", lambda *_args: None)
     async with open_workers(nap) as (first, second, _):
         assert_fails(await barnacle("functions"), 1, f"responded: {first.name}, {second.name}")
+
+
+@pytest.mark.slow
+async def test_beam_node_beside_fake_silence_has_responded(erlang, monkeypatch):
+    monkeypatch.setattr(StatusService, "_handle_call", lambda *_args: None)
+    async with (
+        open_workers(nap) as (first, _second, _),
+        open_beam(erlang, unique("beam"), cookie=COOKIE) as beam,
+    ):
+        env = environ(BARNACLE_STRATEGY=f"epmd:{first.name},{beam.name}")
+        result = await barnacle("functions", env=env)
+    assert result.code == 3, result
+    assert "! nap: no worker responds" in result.out
+    assert f"No numbers from {first.name}:" in result.out

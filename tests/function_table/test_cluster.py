@@ -343,7 +343,7 @@ async def test_frozen_worker_is_known_from_groups(autojump_clock, network):
             ("embed", [ONE], None),
             ("tokens", [ONE], None),
         ]
-        assert problems(table["functions"][0])["timeouts"].startswith(f"no worker responds: {ONE} ")
+        assert problems(table["functions"][0])["timeouts"].startswith("no worker responds")
         nursery.cancel_scope.cancel()
 
 

@@ -311,8 +311,14 @@ async def one_worker_fails_beside_streams_that_deliver_until_their_timeout(clust
 
 
 async def overload_makes_most_calls_time_out(cluster):
-    await cluster.call(1, FOREVER, timeout=1)
-    await cluster.call(300, 0.5, start_timeout=1, every=0.02)
+    await cluster.call(200, 3, start_timeout=1, every=0.2)
+
+
+async def one_worker_fails_and_the_other_has_some_timeouts(cluster):
+    broken_workers.add(ONE)
+    await cluster.call(5, 0.1, node=ONE)
+    await cluster.call(1, FOREVER, node=TWO, timeout=1)
+    await cluster.call(3, 0.1, node=TWO)
 
 
 FAILING = "Calls of work are failing"
@@ -391,7 +397,8 @@ INCIDENTS = {
         "Calls of ticks are failing",
         f"ticks: {ONE_FAILS}",
     ),
-    overload_makes_most_calls_time_out: (TIMING_OUT, f"{MOST} {TIMED_OUT}: most waited for a .*"),
+    overload_makes_most_calls_time_out: (TIMING_OUT, f"{MOST} {TIMED_OUT}: add workers, .*"),
+    one_worker_fails_and_the_other_has_some_timeouts: (FAILING, f"work: {ONE_FAILS}"),
 }
 
 
@@ -507,6 +514,11 @@ async def repaired_worker_passes_its_trial(cluster):
     await cluster.call(200, 0.1, every=0.2)
 
 
+async def most_of_a_burst_times_out_while_it_waits(cluster):
+    await cluster.call(100, 0.3, timeout=2, every=0)
+    await trio.sleep(33)
+
+
 async def many_bad_inputs(cluster):
     await cluster.call_at_random(100, errors=0.3)
 
@@ -556,6 +568,7 @@ async def calls_are_cancelled_on_one_worker_and_shed_at_the_caller(cluster):
         readers_leave_streams_early,
         repaired_worker,
         repaired_worker_passes_its_trial,
+        most_of_a_burst_times_out_while_it_waits,
         many_bad_inputs,
         bad_inputs_reach_both_workers_and_then_no_call_comes,
         shared_outage_has_ended,
