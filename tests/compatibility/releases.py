@@ -12,7 +12,9 @@ import pytest
 from tests.support.platforms import needs_linux
 from tests.support.process import ROOT
 
-RELEASES = ("09989e0", "de5dc20", "0cf1f86", "97dacd4", "c7e70e4e", "37fd152b", "c9582fbc")
+RELEASES = (
+    "09989e0", "de5dc20", "0cf1f86", "97dacd4", "c7e70e4e", "37fd152b", "c9582fbc", "95299658",
+)  # fmt: skip
 """Oldest first. Add each new release here."""
 
 TODAY = "today"
