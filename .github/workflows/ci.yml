@@ -46,8 +46,7 @@ jobs:
           uv venv --python python
           uv pip install --resolution "$RESOLUTION" -e '.[test]'
       - name: Run the tests
-        # With CI set, a missing server fails its tests. Only the `full` job has all the servers.
-        run: env -u CI .venv/bin/python -m pytest
+        run: .venv/bin/python -m pytest
 
   laptops:
     name: README's commands on ${{ matrix.os }}
@@ -85,10 +84,8 @@ jobs:
           "$SCRIPTS/pip" install -q -e '.[cli,page]'
           "$SCRIPTS/barnacle" demo
       - name: Run the tests
-        # With CI set, a missing server fails its tests.
         run: |
           "$SCRIPTS/pip" install -q -e '.[test]'
-          unset CI
           "$SCRIPTS/python" -m pytest
 
   full:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.platforms import needs_linux
 from tests.support.process import ROOT
+from tests.support.programs import NO_SKIPS
 
 RELEASES = (
     "09989e0", "de5dc20", "0cf1f86", "97dacd4", "c7e70e4e", "37fd152b", "c9582fbc", "95299658",
@@ -41,7 +42,7 @@ def _why_history_is_missing():
 
 
 MISSING_HISTORY = _why_history_is_missing()
-if MISSING_HISTORY is not None and os.environ.get("CI"):
+if MISSING_HISTORY is not None and NO_SKIPS:
     raise RuntimeError(f"CI must test the released versions, but {MISSING_HISTORY}")
 
 MARKS = [

@@ -1,7 +1,7 @@
 """Find the external programs that tests run.
 
 A test whose program is missing is skipped, and the summary of the run says how to install the
-program (see `tests/conftest.py`). With ``CI`` set, the test fails instead.
+program (see `tests/conftest.py`). With `NO_SKIPS`, the test fails instead.
 """
 
 import os
@@ -11,6 +11,9 @@ import shutil
 import pytest
 
 from tests.support.platforms import LINUX, is_root
+
+NO_SKIPS = bool(os.environ.get("BARNACLE_TRIO_NO_SKIPS"))
+"""Whether a missing requirement is a failure. ``.ci/run`` sets the variable."""
 
 PACKAGES = {
     "chromium": "chromium", "dnsmasq": "dnsmasq-base", "ei": "erlang-dev", "elixir": "elixir",
@@ -94,8 +97,8 @@ def skip_reason(requirement):
 
 
 def skip_unless_ci(reason):
-    """Skip the test, or fail it in CI."""
-    if os.environ.get("CI"):
+    """Skip the test, or fail it with `NO_SKIPS`."""
+    if NO_SKIPS:
         pytest.fail(f"this must be tested in CI, but {reason}")
     pytest.skip(reason)
 
