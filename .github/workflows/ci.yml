@@ -8,6 +8,9 @@ on:
 permissions:
   contents: read
 
+env:
+  BARNACLE_TRIO_NO_DEPRECATIONS: "1"
+
 concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true

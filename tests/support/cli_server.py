@@ -12,6 +12,7 @@ import runpy
 import select
 import socket
 import sys
+import warnings
 from contextlib import suppress
 from pathlib import Path
 
@@ -84,6 +85,7 @@ def run(program, env, cwd):
 
 
 if __name__ == "__main__":
+    warnings.filterwarnings("error", module=r"(barnacle_trio|examples|tests)\b")
     for name in PRELOADED_MODULES:
         importlib.import_module(f"barnacle_trio.cli.{name}")
     gc.freeze()

@@ -20,7 +20,19 @@ import trio
 
 WINDOWS = sys.platform == "win32"
 ROOT = Path(__file__).parents[2]
-PYTHON = (sys.executable, "-W", "error", "-X", "dev")
+
+NO_DEPRECATIONS = bool(os.environ.get("BARNACLE_TRIO_NO_DEPRECATIONS"))
+"""Whether a deprecation warning is an error even if a dependency causes it."""
+
+DEPRECATIONS = ("DeprecationWarning", "PendingDeprecationWarning", "FutureWarning")
+WARNING_OPTIONS = (
+    "-Werror",
+    *(f"-Wignore::{category}" for category in DEPRECATIONS if not NO_DEPRECATIONS),
+    "-Werror:::__main__",
+)
+"""Like ``filterwarnings`` in pyproject.toml, except that ``-W`` cannot match a whole package."""
+
+PYTHON = (sys.executable, *WARNING_OPTIONS, "-X", "dev")
 WAIT_TIMEOUT = 30
 """The default timeout in seconds. It is generous because the machine may be busy."""
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.process import ROOT
+from tests.support.process import ROOT, WARNING_OPTIONS
 
 PYTEST_ASYNCIO = """
 import asyncio
@@ -90,7 +90,7 @@ def run_pytest(folder, plugin, source):
     """Run a test module with only one plugin, and return pytest's summary line."""
     (folder / "test_program.py").write_text(source)
     result = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-W", "error", *PLUGINS[plugin]],
+        [sys.executable, "-m", "pytest", "-q", *WARNING_OPTIONS, *PLUGINS[plugin]],
         cwd=folder,
         env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)},
         capture_output=True,
