@@ -12,6 +12,7 @@ import runpy
 import select
 import socket
 import sys
+import time
 import warnings
 from contextlib import suppress
 from pathlib import Path
@@ -69,6 +70,7 @@ def fork_program(client):
 def run(program, env, cwd):
     os.environ.clear()
     os.environ.update(env)
+    time.tzset()  # The C library has already read the server's own TZ.
     os.chdir(cwd)
     # Python chose the buffering at startup, based on the server's own output.
     sys.stdout.reconfigure(line_buffering=os.isatty(1) or bool(env.get("PYTHONUNBUFFERED")))
