@@ -3,7 +3,6 @@
 import os
 import re
 import socket
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import barnacle, environ, server
 from tests.support.cli_server import CLIENT
 from tests.support.platforms import needs_linux
-from tests.support.process import run_program
+from tests.support.process import run_program, write_python_executable
 from tests.support.programs import require_program
 
 SHELLS = {
@@ -48,8 +47,7 @@ async def test_completion_in_shell(name, tmp_path):
     for file in ("cookie.txt", "my cookie", "a$b", ".bin/barnacle", "sub/file"):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         (tmp_path / file).touch(0o755)
-    client = CLIENT.format(path=server())
-    (tmp_path / ".bin/barnacle").write_text(f"#!{sys.executable} -IS\n{client}")
+    write_python_executable(tmp_path / ".bin/barnacle", CLIENT.format(path=server()))
     options, setup = SHELLS[name]
     path = f"{tmp_path}/.bin{os.pathsep}{os.environ['PATH']}"
     # An interactive shell needs its own controlling terminal.

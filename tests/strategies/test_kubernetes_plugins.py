@@ -18,7 +18,13 @@ from barnacle_trio.strategies._kubernetes.plugins import CredentialCache
 from tests.support.kube_config import ADMIN_TOKEN, AUTHORITY, SECRET, config, data, read, refused
 from tests.support.kube_fake import populate, strategy_of
 from tests.support.platforms import WINDOWS, needs_posix
-from tests.support.process import KILL_SIGNAL, is_running, until, until_gone
+from tests.support.process import (
+    KILL_SIGNAL,
+    is_running,
+    until,
+    until_gone,
+    write_python_executable,
+)
 from tests.support.strategies import LOCAL, serving
 
 pytestmark = pytest.mark.real_time
@@ -52,8 +58,7 @@ class Program:
             self.path.with_suffix(".py").write_text(text)
             self.path.write_text(f'@"{sys._base_executable}" -IS "%~dp0get-token.py" %*\n')
         else:
-            self.path.write_text(f"#!{sys.executable} -IS\n{text}")
-            self.path.chmod(0o755)
+            write_python_executable(self.path, text)
 
     def stays(self, last, first=""):
         """Make the plugin start a long-running child, and record both process IDs."""

@@ -8,6 +8,7 @@ import io
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -232,6 +233,16 @@ def prepare_command(command, env):
 
     # Ctrl-C reaches every process of a console, so the program gets its own.
     return command, {"env": env, "creationflags": subprocess.CREATE_NO_WINDOW}
+
+
+def write_python_executable(path, source):
+    """Write a POSIX executable that runs Python source with only the standard library."""
+    script = path.with_suffix(".py")
+    script.write_text(source, encoding="utf-8")
+    # A `#!` line cannot name an interpreter whose path is long or contains a space.
+    command = shlex.join([sys.executable, "-IS", str(script)])
+    path.write_bytes(os.fsencode(f'#!/bin/sh\nexec {command} "$@"\n'))
+    path.chmod(0o755)
 
 
 def open_terminal():
