@@ -7,6 +7,8 @@ program (see `tests/conftest.py`). With `NO_SKIPS`, the test fails instead.
 import os
 import re
 import shutil
+import subprocess
+from functools import cache
 
 import pytest
 
@@ -22,7 +24,7 @@ PACKAGES = {
     "ip": "iproute2", "knotd": "knot", "libfaketime": "faketime", "libpq": "libpq5",
     "nft": "nftables", "nginx": "nginx-light", "openssl": "openssl", "pgbouncer": "pgbouncer",
     "postgres": "postgresql", "promtool": "prometheus", "systemd-analyze": "systemd",
-    "uwsgi_python3": "uwsgi-plugin-python3", "zsh": "zsh",
+    "unshare": "util-linux", "uwsgi_python3": "uwsgi-plugin-python3", "zsh": "zsh",
 }  # fmt: skip
 """The Debian packages that provide each requirement."""
 
@@ -74,6 +76,16 @@ def require_hosts():
         skip_unless_ci("network namespaces need root")
     for program in ("ip", "nft"):
         require_program(program)
+    if not _can_create_namespaces():
+        skip_unless_ci("network namespaces need CAP_SYS_ADMIN and CAP_NET_ADMIN")
+
+
+@cache
+def _can_create_namespaces():
+    """Try it, because root lacks the privilege in an ordinary container."""
+    command = [require_program("unshare"), "--net", "--mount"]
+    command += [require_program("ip"), "link", "set", "lo", "up"]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
 def skip_missing(requirement):
