@@ -25,7 +25,15 @@ from tests.support.platforms import (
     needs_posix,
 )
 from tests.support.ports import free_port
-from tests.support.process import INTERRUPTED, KILL_SIGNAL, PYTHON, WAIT_TIMEOUT, run_program, until
+from tests.support.process import (
+    INTERRUPTED,
+    KILL_SIGNAL,
+    PYTHON,
+    WAIT_TIMEOUT,
+    run_program,
+    until,
+    until_gone,
+)
 
 pytestmark = pytest.mark.real_time
 
@@ -160,7 +168,7 @@ async def test_beam_survives_handover(erlang, epmd_port):
             await lab.names_become(epmd_port, {"one": 1111, "beam": ANY})
         await beam.kill()
         await lab.names_become(epmd_port, None)
-        await until(lambda: not psutil.pid_exists(successor))
+        await until_gone(successor)
 
 
 def assert_detached(pid):
