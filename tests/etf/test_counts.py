@@ -4,6 +4,7 @@ This file also runs as a script without pytest: ``.ci/release`` runs it on every
 """
 
 import gc
+import math
 import subprocess
 import sys
 
@@ -11,6 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from barnacle_trio import Atom
+from barnacle_trio._node import watchdog
 from barnacle_trio.etf import ImproperList, decode, encode
 from barnacle_trio.testing import open_memory_nodes
 
@@ -65,4 +67,5 @@ def test_round_trips_keep_reference_counts():
 
 if __name__ == "__main__":
     # The clock stands still, because the nodes' periodic tasks would allocate memory too.
+    watchdog.BLOCKED_THRESHOLD = math.inf  # So would its warning, on a slow machine.
     trio.run(main, clock=MockClock())
