@@ -205,7 +205,7 @@ async def test_token_authentication(node):
         cookie = cookie.partition(";")[0]
         known = {"cookie": f'other={{"a": 1}}; {cookie}'}
         assert node.name in (await ask(port, "/status.json", headers=known)).text
-        forged = {"cookie": cookie.replace("=1", "=9", 1)}
+        forged = {"cookie": cookie.replace("=", "=9", 1)}
         assert (await ask(port, "/status.json", headers=forged)).status == 401
         program = {"authorization": f"Bearer {TOKEN}"}
         assert (await ask(port, "/status.txt", headers=program)).status == 200
