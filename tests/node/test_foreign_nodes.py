@@ -1,6 +1,7 @@
 """Tests with C nodes, Go nodes, dynamically named nodes, and the handshake of older OTP."""
 
 import os
+import socket
 import struct
 from pathlib import Path
 
@@ -83,6 +84,7 @@ async def test_dynamic_names_are_reused(beam, monkeypatch):
     ],
 )
 async def test_non_listening_node_can_dial(node, beam, source, flags, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "localhost")
     name = DYNAMIC_NAME if source == "constant" else None
     monkeypatch.setenv("ERL_FLAGS", flags)
     async with (

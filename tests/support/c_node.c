@@ -14,6 +14,12 @@
 
 static ei_cnode node;
 
+/* erl_interface calls this in each handshake, and the real one looks up this machine's name. */
+long gethostid(void)
+{
+    return 1;
+}
+
 static void die(const char *what)
 {
     fprintf(stderr, "c_node: %s failed, erl_errno %d\n", what, erl_errno);
