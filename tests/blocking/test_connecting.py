@@ -263,6 +263,7 @@ def test_finds_worker_with_other_name_for_this_host(start_worker, client):
     assert client.run(double, 1) == 2
 
 
+@pytest.mark.needs_ipv6
 def test_ipv6(start_worker):
     start_worker(unique("worker", "::1"))
     with blocking.Client(local_epmd(), cookie=COOKIE, host="::1") as client:

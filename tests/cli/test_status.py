@@ -101,7 +101,9 @@ async def test_discover_times_out(autojump_clock):
 # -- ping -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::1", "localhost"])
+@pytest.mark.parametrize(
+    "host", ["127.0.0.1", pytest.param("::1", marks=pytest.mark.needs_ipv6), "localhost"]
+)
 async def test_ping_leaves_nothing_behind(host):
     async with open_node(unique("pinged", host), cookie=COOKIE) as node:
         before, changes = await names(), []

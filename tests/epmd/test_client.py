@@ -11,7 +11,7 @@ from barnacle_trio.epmd import Epmd, PortEntry, _client, lookup, names, open_reg
 from barnacle_trio.epmd import _wire as wire
 from tests.support.cluster_lab import black_hole
 from tests.support.epmd_lab import Hosts, mute, open_member, real_epmd, says, stand_in
-from tests.support.platforms import WINDOWS
+from tests.support.platforms import LOOPBACK_ADDRESSES, WINDOWS
 from tests.support.ports import free_port
 
 ENTRY = PortEntry(name="a", port=1234)
@@ -33,7 +33,7 @@ all_queries = pytest.mark.parametrize("query", QUERIES.values(), ids=QUERIES)
 
 async def test_queries_against_otp_epmd(port):
     async with real_epmd(port):
-        for host in ("127.0.0.1", "::1", "localhost"):
+        for host in (*LOOPBACK_ADDRESSES, "localhost"):
             async with open_registration("a", 1234, host=host, port=port) as registration:
                 assert registration.creation >= 4
                 assert await names(host, port) == {"a": 1234}
@@ -52,6 +52,7 @@ async def test_lookup_returns_registered_entry(server_port):
         assert entry.hidden
 
 
+@pytest.mark.needs_ipv6
 async def test_localhost_tries_ipv4_and_ipv6(nursery):
     port = await stand_in(nursery, says(bytes(4) + b"name six at port 6\n"))
     assert await names("localhost", port) == {"six": 6}

@@ -20,6 +20,7 @@ from tests.support.beam import open_beam
 from tests.support.erlang import require_erlangs
 from tests.support.platforms import (
     LINUX,
+    LOOPBACK_ADDRESSES,
     needs_loopback_addresses,
     needs_overlapping_listeners,
     needs_posix,
@@ -45,8 +46,8 @@ async def test_first_node_runs_port_mapper(port):
     async with lab.open_member(Epmd(port=port), ONE, 1111) as member:
         assert 4 <= member.creation < 2**32
         assert await names(port=port) == {"one": 1111}
-        assert await Epmd(port=port).lookup(ONE) == 1111
-        assert await Epmd(port=port).lookup(NodeName("one@::1")) == 1111
+        for host in LOOPBACK_ADDRESSES:
+            assert await Epmd(port=port).lookup(NodeName(f"one@{host}")) == 1111
         assert await Epmd(port=port).names("localhost") == {"one": 1111}
         assert lab.processes_listening_at(port) == {os.getpid()}
     with pytest.raises(PeerUnreachable):

@@ -20,6 +20,7 @@ from tests.support.epmd_lab import alive, ask, connect, framed, read_all, regist
 from tests.support.platforms import (
     LINUX,
     LIST_LISTENERS,
+    LOOPBACK_ADDRESSES,
     needs_loopback_addresses,
     needs_overlapping_listeners,
 )
@@ -122,6 +123,7 @@ async def test_beam_nodes_use_our_server(erlang, epmd_port, nursery):
 
 
 @pytest.mark.slow
+@pytest.mark.needs_ipv6
 async def test_ipv6_beam_registers(erlang, epmd_port, nursery):
     await start_epmd(nursery)
     async with open_beam(erlang, "six@::1", flags=("-proto_dist", "inet6_tcp")) as six:
@@ -207,7 +209,7 @@ async def test_half_closed_query_is_answered(server_port):
 @needs_overlapping_listeners
 async def test_listening_addresses(server):
     port = server.port
-    assert server._listeners.keys() == {"127.0.0.1", "::1"}
+    assert server._listeners.keys() == {*LOOPBACK_ADDRESSES}
     with pytest.raises(OSError, match="connect"):
         await trio.open_tcp_stream("127.0.0.2", port)
     server.listen("127.0.0.2")
@@ -215,8 +217,8 @@ async def test_listening_addresses(server):
     assert await ask(port, framed(b"n"), host="127.0.0.2") == struct.pack(">I", port)
     server.listen("0.0.0.0")  # noqa: S104
     server.listen("127.0.0.3")
-    assert server._listeners.keys() == {"127.0.0.1", "127.0.0.2", "0.0.0.0", "::1"}  # noqa: S104
-    for host in ("127.0.0.1", "127.0.0.2", "127.0.0.3", "::1"):
+    assert server._listeners.keys() == {*LOOPBACK_ADDRESSES, "127.0.0.2", "0.0.0.0"}  # noqa: S104
+    for host in (*LOOPBACK_ADDRESSES, "127.0.0.2", "127.0.0.3"):
         assert await ask(port, framed(b"n"), host=host) == struct.pack(">I", port)
 
 
@@ -232,7 +234,10 @@ async def test_wildcard_keeps_connections(server):
             assert (await read_all(stream)).startswith(b"w\0")
 
 
-@pytest.mark.parametrize(("loopback", "wildcard"), [("127.0.0.1", "0.0.0.0"), ("::1", "::")])  # noqa: S104
+@pytest.mark.parametrize(
+    ("loopback", "wildcard"),
+    [("127.0.0.1", "0.0.0.0"), pytest.param("::1", "::", marks=pytest.mark.needs_ipv6)],  # noqa: S104
+)
 @needs_overlapping_listeners
 async def test_wildcard_never_frees_port(loopback, wildcard, server, monkeypatch):
     bind = socket.socket.bind

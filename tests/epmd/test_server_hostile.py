@@ -13,7 +13,7 @@ import trio
 from barnacle_trio._util import accepting as _accepting
 from barnacle_trio.epmd import _server, _wire, serve_epmd
 from tests.support.epmd_lab import alive, ask, connect, framed, read_all, register
-from tests.support.platforms import needs_loopback_addresses, needs_posix
+from tests.support.platforms import LOOPBACK_ADDRESSES, needs_loopback_addresses, needs_posix
 from tests.support.ports import free_port
 
 
@@ -91,7 +91,7 @@ async def test_connection_limit_favours_loopback(server_port, monkeypatch, prete
 @needs_loopback_addresses
 async def test_name_limit_spans_addresses(nursery, monkeypatch, caplog):
     monkeypatch.setattr(_wire, "MAX_REGISTERED_NAMES", 5)
-    hosts = [*(f"127.0.0.{number}" for number in range(1, 8)), "::1"]
+    hosts = [*(f"127.0.0.{number}" for number in range(2, 8)), *LOOPBACK_ADDRESSES]
     port = await nursery.start(partial(serve_epmd, port=free_port(), addresses=hosts))
     async with AsyncExitStack() as stack:
         results = []
@@ -100,7 +100,7 @@ async def test_name_limit_spans_addresses(nursery, monkeypatch, caplog):
             await stack.enter_async_context(stream)
             await stream.send_all(framed(alive(b"n%d" % number)))
             results.append((await stream.receive_some())[1])
-        assert results == [0] * 5 + [1] * 3
+        assert results == [0] * 5 + [1] * (len(hosts) - 5)
     assert caplog.text.count("cannot register 'n5': it is full with 5 names") == 1
 
 

@@ -166,7 +166,10 @@ async def test_frozen_and_killed_beam_reconnect(erlang, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "options"),
-    [("::1", {"flags": ("-proto_dist", "inet6_tcp")}), ("localhost", {"short": True})],
+    [
+        pytest.param("::1", {"flags": ("-proto_dist", "inet6_tcp")}, marks=pytest.mark.needs_ipv6),
+        ("localhost", {"short": True}),
+    ],
     ids=["IPv6", "short names"],
 )
 async def test_ipv6_and_short_names(erlang, host, options):

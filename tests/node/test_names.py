@@ -23,7 +23,7 @@ from barnacle_trio._util.matching import matcher
 from barnacle_trio._util.sockets import is_own_address, resolve_host
 from barnacle_trio.distribution._connections import tcp
 from tests.support.beam import COOKIE, unique
-from tests.support.platforms import needs_loopback_addresses
+from tests.support.platforms import LOOPBACK_ADDRESSES, needs_loopback_addresses
 from tests.support.process import until
 
 
@@ -160,7 +160,7 @@ async def test_lost_address_is_reported(monkeypatch, caplog):
 
 
 def test_is_own_address():
-    assert all(map(is_own_address, ("127.0.0.1", "::1")))
+    assert all(map(is_own_address, LOOPBACK_ADDRESSES))
     assert not is_own_address("198.51.100.7")
 
 

@@ -139,11 +139,10 @@ async def test_late_refusal_is_awaited_if_another_address_has_the_port(monkeypat
         await _client._connect("::1", port_of(listener))
 
 
-@pytest.mark.parametrize("address", sockets.LOOPBACK)
+@pytest.mark.parametrize(
+    "address", ["127.0.0.1", pytest.param("::1", marks=pytest.mark.needs_ipv6)]
+)
 async def test_connection_reset_in_the_backlog(address):
-    if not sockets.is_own_address(address):
-        pytest.skip("this host has no IPv6")
-
     with sockets.listen(address, 0) as listener:
         with socket.create_connection((address, port_of(listener))) as check:
             size = len(check.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, 8))

@@ -18,7 +18,7 @@ from tests.support.dns_server import open_dns_server, resolver_for
 from tests.support.epmd_lab import real_epmd
 from tests.support.gossip_lab import fast_gossip, open_gossip_nodes
 from tests.support.kube_fake import open_fake_kube_process
-from tests.support.platforms import LINUX, WINDOWS
+from tests.support.platforms import LINUX, LOOPBACK_ADDRESSES, WINDOWS
 from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT, until
 from tests.support.scale import count_descriptors, count_open_sockets
@@ -92,7 +92,7 @@ def in_file(lab, name, text):
     return lab.folder / name
 
 
-HOSTS = "'127.0.0.1'.\n'::1'.\n"
+HOSTS = "".join(f"'{address}'.\n" for address in LOOPBACK_ADDRESSES)
 NODES = ["a@10.0.0.1", "b@10.0.0.2"]
 STRATEGIES = {
     "dns": ("dns", lambda make, lab: make("few.test", resolver=lab.resolver)),

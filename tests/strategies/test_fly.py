@@ -154,6 +154,7 @@ async def test_invalid_entries_are_logged_once(server, caplog):
 
 
 @pytest.mark.parametrize("local", [f"my_snake@{OURS}", "my_snake@fly-local-6pn"])
+@pytest.mark.needs_ipv6
 async def test_port_mappers_are_queried(server, epmd_port, local, monkeypatch):
     """This uses loopback, the only address that the test machine is sure to have."""
     monkeypatch.setenv("FLY_PRIVATE_IP", "::1")
@@ -201,6 +202,7 @@ def test_repr():
 
 
 @pytest.mark.slow
+@pytest.mark.needs_ipv6
 async def test_example_finds_peers(erlang, server, epmd_port, nursery, tmp_path, monkeypatch):
     """Both apps use loopback, the only address that the test machine is sure to have."""
     for variable, value in (

@@ -31,7 +31,13 @@ from tests.support.gossip_lab import (
     open_libcluster_emulator,
     send_packets,
 )
-from tests.support.platforms import WINDOWS, needs_linux, needs_posix, not_under_wine
+from tests.support.platforms import (
+    LOOPBACK_ADDRESSES,
+    WINDOWS,
+    needs_linux,
+    needs_posix,
+    not_under_wine,
+)
 from tests.support.process import until
 from tests.support.strategies import ask, serving
 
@@ -48,7 +54,7 @@ def mode(request):
 
 
 def test_is_local_address():
-    assert all(map(is_local_address, ("127.0.0.1", "::1")))
+    assert all(map(is_local_address, LOOPBACK_ADDRESSES))
     foreign = ("192.0.2.1", "2001:db8::1", "fe80::1%1", "fe80::1%x", "nonsense")
     assert not any(map(is_local_address, foreign))
 

@@ -51,7 +51,13 @@ def test_all_platforms_are_covered():
     assert {*PLATFORMS} == {*ZONES, "Consul", "Nomad without Consul", "one machine"}
 
 
-@pytest.mark.parametrize("platform", [*ZONES, "one machine"])
+@pytest.mark.parametrize(
+    "platform",
+    [
+        pytest.param(name, marks=pytest.mark.needs_ipv6 if "::1" in FOUND.get(name, ()) else ())
+        for name in (*ZONES, "one machine")
+    ],
+)
 async def test_platform_recipe_with_fake_dns(platform, container):
     search, zone = ZONES.get(platform, ("", {}))
 

@@ -65,12 +65,18 @@ def posix_signal(name, *values):
 
 
 def _is_local_address(address):
-    with socket.socket() as sock:
-        try:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as sock:
             sock.bind((address, 0))
-        except OSError:
-            return False
+    except OSError:
+        return False
     return True
+
+
+HAS_IPV6 = _is_local_address("::1")
+
+LOOPBACK_ADDRESSES = ("127.0.0.1", "::1") if HAS_IPV6 else ("127.0.0.1",)
+"""The loopback address of each IP version that this machine has."""
 
 
 needs_loopback_addresses = pytest.mark.skipif(

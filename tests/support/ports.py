@@ -10,10 +10,9 @@ import trio
 
 from barnacle_trio.epmd import serve_epmd
 
-_WILDCARD_ADDRESSES = (
-    (socket.AF_INET, "0.0.0.0"),  # noqa: S104  # the socket never listens
-    (socket.AF_INET6, "::"),
-)
+_WILDCARD_ADDRESSES = [(socket.AF_INET, "0.0.0.0")]  # noqa: S104  # the socket never listens
+with suppress(OSError), socket.socket(socket.AF_INET6):  # A kernel can lack IPv6.
+    _WILDCARD_ADDRESSES.append((socket.AF_INET6, "::"))
 _MAX_WORKERS = 8
 
 

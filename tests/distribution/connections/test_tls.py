@@ -71,7 +71,7 @@ def one_for_each_role(lab, serve=SERVER_AUTH, dial=CLIENT_AUTH):
 @pytest.mark.parametrize(
     ("host", "make"),
     [
-        ("::1", lambda lab: lab.options("::1")),
+        pytest.param("::1", lambda lab: lab.options("::1"), marks=pytest.mark.needs_ipv6),
         ("localhost", lambda lab: lab.options("localhost")),
         ("localhost", lambda lab: lab.options("elsewhere.test", "LOCALHOST")),
         ("127.0.0.1", lambda lab: lab.options("shared.test", check_name="any")),
