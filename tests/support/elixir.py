@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from tests.support.beam_modules import load_module
-from tests.support.erlang import NO_SPINNING
+from tests.support.erlang import NO_NAME_SERVER, NO_SPINNING
 from tests.support.programs import INSTALL_OTP, require_program, skip_unless_ci
 
 RETRY_TIMEOUT = 20
@@ -35,7 +35,7 @@ def elixir_environment(*, extra):
         program = require_program("elixir")
 
     path = os.pathsep.join([str(Path(program).parent), os.environ["PATH"]])
-    return {**os.environ, **NO_SPINNING, "PATH": path, "LC_ALL": "C.UTF-8"}
+    return {**os.environ, **NO_SPINNING, **NO_NAME_SERVER, "PATH": path, "LC_ALL": "C.UTF-8"}
 
 
 COUNTER = """\

@@ -45,6 +45,9 @@ LIBS_VARIABLE = "OTP{}_LIBS"
 NO_SPINNING = {"ERL_ZFLAGS": "+sbwt none +sbwtdcpu none +sbwtdio none"}
 """Keeps idle schedulers from spinning, which makes a runtime start slowly on a busy machine."""
 
+NO_NAME_SERVER = {"RES_OPTIONS": "attempts:0"}
+"""A runtime looks up this machine's name when it starts. This keeps glibc from sending a query."""
+
 
 @dataclass(frozen=True, slots=True)
 class Erlang:
@@ -65,7 +68,7 @@ class Erlang:
             for name, value in os.environ.items()
             if name == "ERL_EPMD_PORT" or not name.startswith("ERL_")
         }
-        return {**inherited, **NO_SPINNING, **self.env, **extra}
+        return {**inherited, **NO_SPINNING, **NO_NAME_SERVER, **self.env, **extra}
 
     def command(self, *arguments):
         """Return a command line that starts the runtime without a shell."""
