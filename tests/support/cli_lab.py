@@ -21,7 +21,7 @@ import trio
 
 from barnacle_trio import ProcessDown, RemoteError
 from tests.support.beam import COOKIE
-from tests.support.platforms import LINUX, WINDOWS
+from tests.support.platforms import LINUX, WINDOWS, socket_folder_parent
 from tests.support.process import PYTHON, ROOT, Program, run_program
 
 CLOCK = r"\d\d:\d\d:\d\d\.\d\d\d  "
@@ -43,7 +43,7 @@ def command(*arguments):
 @cache
 def server():
     """Start the fork server and return its socket path. It exits with this process."""
-    folder = tempfile.mkdtemp()
+    folder = tempfile.mkdtemp(dir=socket_folder_parent())
     process = subprocess.Popen(
         [*PYTHON, "-m", "tests.support.cli_server", f"{folder}/socket"],
         cwd=ROOT,

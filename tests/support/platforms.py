@@ -20,6 +20,9 @@ WINE = WINDOWS and hasattr(ctypes.windll.ntdll, "wine_get_version")
 
 HOME_VARIABLE = "USERPROFILE" if WINDOWS else "HOME"
 
+MAX_TEMP_FOLDER_BYTES = 60
+"""The path of a Unix socket can have 103 bytes on every system, and the tests append up to 42."""
+
 
 LIST_LISTENERS = {"linux": "ss -ltnp", "win32": "netstat -ano"}.get(sys.platform, "lsof -nP")
 """How the command begins that messages recommend for finding the owner of a port."""
@@ -28,6 +31,12 @@ LIST_LISTENERS = {"linux": "ss -ltnp", "win32": "netstat -ano"}.get(sys.platform
 def is_root():
     """Return whether this process runs as POSIX's superuser."""
     return not WINDOWS and os.geteuid() == 0
+
+
+def socket_folder_parent():
+    """Return where to create a temporary folder for a Unix socket, whose path must be short."""
+    usual = tempfile.gettempdir()
+    return usual if len(os.fsencode(usual)) <= MAX_TEMP_FOLDER_BYTES else "/tmp"  # noqa: S108
 
 
 def needs_linux(feature):

@@ -13,7 +13,7 @@ import psutil
 import pytest
 import trio
 
-from tests.support.platforms import is_root, require_posix
+from tests.support.platforms import is_root, require_posix, socket_folder_parent
 from tests.support.ports import free_port
 from tests.support.process import is_running, until
 from tests.support.programs import require_libpq, require_program
@@ -171,7 +171,8 @@ def postgres_cluster():
     """Yield a server that is not started yet. On exit, kill it and delete its files."""
     find_program("initdb")
     require_posix("the tests control PostgreSQL with signals and a Unix socket")
-    with tempfile.TemporaryDirectory(prefix="barnacle-postgres-") as name:
+    parent = socket_folder_parent()
+    with tempfile.TemporaryDirectory(prefix="barnacle-postgres-", dir=parent) as name:
         folder = Path(name)
         if NOBODY:
             shutil.chown(folder, NOBODY["user"], NOBODY["group"])
