@@ -64,7 +64,7 @@ def length_prefixed(data):
 class Judge:
     def __init__(self, erlang):
         self._process = subprocess.Popen(
-            erlang.command("-noinput", "-boot", "start_clean", "-eval", JUDGE),
+            erlang.command("-noinput", "-boot", "no_dot_erlang", "-eval", JUDGE),
             env=erlang.environ(ERL_CRASH_DUMP_BYTES="0"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -35,8 +35,8 @@ async def elixir(code, name=None, cookie=COOKIE, peers=()):
     lines = [START, *(f'true = Node.connect(:"{peer}")' for peer in peers), code]
     command = (
         *("elixir", "--name", name or unique("elixir"), "--cookie", cookie),
-        *("--erl", "-start_epmd false +S 1:1", "-r", ROOT / "examples/elixir/python.ex"),
-        *("-e", "\n".join(lines)),
+        *("--erl", "-boot no_dot_erlang -start_epmd false +S 1:1"),
+        *("-r", ROOT / "examples/elixir/python.ex", "-e", "\n".join(lines)),
     )
     async with run_program(*command, env=elixir_environment(extra=False)) as program:
         ended = await program.end(None, ELIXIR_TIMEOUT)

@@ -132,6 +132,7 @@ async def test_readme_call_from_elixir(readme):
     call, shown = session.removeprefix("iex> ").splitlines()
     flags = re.search(r"`iex (--name .*?)`", PAGES["README.md"])[1].split()
     flags += ["--erl", "-start_epmd false"]  # On macOS, that epmd would outlive the test.
+    flags += ["--erl", "-boot no_dot_erlang"]
     command = ("elixir", *flags, "-e", f"IO.inspect({call} == {shown})")
 
     async with readme.serve("pricing", "pricing"):

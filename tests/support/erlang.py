@@ -77,7 +77,7 @@ class Erlang:
     def run(self, code):
         """Evaluate Erlang code in a new OS process and return its output."""
         result = subprocess.run(
-            self.command("-boot", "start_clean", "-eval", f"{code}, halt()."),
+            self.command("-boot", "no_dot_erlang", "-eval", f"{code}, halt()."),
             env=self.environ(),
             stdin=subprocess.DEVNULL,
             capture_output=True,
