@@ -248,7 +248,7 @@ async def test_first_working_host_is_used(database, monkeypatch, tmp_path, nurse
 
 
 async def test_silent_server_times_out(short_timeouts, nursery):
-    reason = await first_failure(f"host={HOST} port={await stand_in(nursery, mute)} dbname=x")
+    reason = await first_failure(f"host={HOST} port={await stand_in(nursery, mute)} user=x")
     assert reason == f"PostgreSQL: {HOST} did not respond within {SHORT_TIMEOUT:g} s"
 
 
@@ -268,7 +268,7 @@ async def test_unknown_service_error():
 
 
 async def test_duplicate_errors_are_merged():
-    reason = await first_failure(f"host={HOST},{HOST},db.invalid port={free_port()} dbname=x")
+    reason = await first_failure(f"host={HOST},{HOST},db.invalid port={free_port()} user=x")
     assert reason.count("Connection refused") == 1
     assert "db.invalid: " in reason
 

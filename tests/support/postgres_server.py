@@ -16,7 +16,7 @@ import trio
 from tests.support.platforms import is_root, require_posix, socket_folder_parent
 from tests.support.ports import free_port
 from tests.support.process import is_running, until
-from tests.support.programs import require_libpq, require_program
+from tests.support.programs import require_libpq, require_program, skip_unless_ci
 
 HOST = "127.0.0.1"
 USER = "my_user"
@@ -30,6 +30,16 @@ NOBODY = {"user": "nobody", "group": "nogroup", "extra_groups": []} if is_root()
 def find_program(name):
     """Return the path of a PostgreSQL program, preferring the newest installed version."""
     return require_program(name, sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True))
+
+
+def _require_user_name():
+    """Skip the test if the user ID has no name, as with ``docker run --user``."""
+    import pwd  # Windows lacks it.
+
+    try:
+        pwd.getpwuid(os.geteuid())
+    except KeyError:
+        skip_unless_ci("initdb needs an entry for this user in /etc/passwd")
 
 
 class PostgresServer:
@@ -171,6 +181,7 @@ def postgres_cluster():
     """Yield a server that is not started yet. On exit, kill it and delete its files."""
     find_program("initdb")
     require_posix("the tests control PostgreSQL with signals and a Unix socket")
+    _require_user_name()
     parent = socket_folder_parent()
     with tempfile.TemporaryDirectory(prefix="barnacle-postgres-", dir=parent) as name:
         folder = Path(name)
