@@ -101,7 +101,7 @@ async def test_tls_and_cookie_from_erl_flags(erlang, mapper, tmp_path, monkeypat
     async with open_beam(erlang, flags=flags) as beam:
         optfile = tmp_path.joinpath(flags[3]).as_posix()
         monkeypatch.setenv(
-            "ERL_FLAGS", f"-proto_dist inet_tls -ssl_dist_optfile {optfile} -setcookie {COOKIE}"
+            "ERL_FLAGS", f'-proto_dist inet_tls -ssl_dist_optfile "{optfile}" -setcookie {COOKIE}'
         )
         with blocking.Client(epmd([beam.name])) as client:
             assert await in_thread(client.rpc, beam.name, "erlang", "node") == Atom(beam.name)

@@ -116,9 +116,13 @@ def test_all_flags_together():
     assert isinstance(hash(found), int)
 
 
+def args_file_flag(file):
+    return f'-args_file "{file.as_posix()}"'  # A backslash would be an escape character.
+
+
 def test_unreadable_args_file(tmp_path):
     file = tmp_path / "vm.args"
-    flag = f"-args_file {file.as_posix()}"  # A backslash would be an escape character.
+    flag = args_file_flag(file)
     assert "-args_file" in error_message("-name a@h -args_file")
     assert "-args_file" in error_message(f"-name a@h {flag}")
     file.write_text(flag)
@@ -131,16 +135,16 @@ def test_unreadable_args_file(tmp_path):
 def test_args_file_with_wrong_encoding(erlang, tmp_path, encoding):
     file = tmp_path / "vm.args"
     file.write_text("-name a@h\r\n-setcookie x\r\n", encoding=encoding)
-    assert "-name" not in erl_words(erlang, ERL_FLAGS=f"-args_file {file}")
-    assert "save it as UTF-8" in error_message(f"-args_file {file}")
+    assert "-name" not in erl_words(erlang, ERL_FLAGS=args_file_flag(file))
+    assert "save it as UTF-8" in error_message(args_file_flag(file))
 
 
 def test_bom_before_comment_is_ignored(erlang, tmp_path):
     file = tmp_path / "vm.args"
     text = "\ufeff# mine\r\n-name a@h -start_epmd false\r\n"  # Do not leave an epmd running.
     file.write_text(text, newline="")
-    assert "-name" in erl_words(erlang, ERL_FLAGS=f"-args_file {file}")
-    assert options(f"-args_file {file}").name == "a@h"
+    assert "-name" in erl_words(erlang, ERL_FLAGS=args_file_flag(file))
+    assert options(args_file_flag(file)).name == "a@h"
 
 
 VALID_FLAGS = {

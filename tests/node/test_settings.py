@@ -281,7 +281,7 @@ def test_args_file_with_cr_line_ends_warns(tmp_path, caplog):
     path = tmp_path / "vm.args"
     path.write_bytes(b"-name a@127.0.0.1\r# comment\r-hidden\r")
 
-    options = NodeOptions.from_erl_flags({"ERL_FLAGS": f"-args_file {path.as_posix()}"})
+    options = NodeOptions.from_erl_flags({"ERL_FLAGS": f'-args_file "{path.as_posix()}"'})
     assert not options.hidden
     assert "CR line ends" in caplog.text
 

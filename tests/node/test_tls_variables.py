@@ -1,5 +1,7 @@
 """The ``BARNACLE_TLS_*`` variables turn TLS on for nodes, clients and commands."""
 
+import shlex
+
 import pytest
 
 from barnacle_trio import (
@@ -104,7 +106,7 @@ async def test_key_in_place_of_its_path_is_not_repeated(lab, monkeypatch):
 async def test_other_settings_and_memory_nodes_ignore_the_variables(lab, monkeypatch):
     monkeypatch.setenv("BARNACLE_TLS_KEY", "missing.pem")
     tls = lab.options()
-    flags = {"ERL_FLAGS": f"-name {unique('flags')} {' '.join(lab.flags(tls)[:4])}"}
+    flags = {"ERL_FLAGS": f"-name {unique('flags')} {shlex.join(lab.flags(tls)[:4])}"}
     async with (
         open_node(unique("argument"), cookie=COOKIE, tls=tls) as first,
         open_node(NodeOptions.from_erl_flags(flags), cookie=COOKIE) as second,

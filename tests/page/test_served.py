@@ -234,11 +234,12 @@ async def test_required_http_headers(node):
 # -- A proxy --------------------------------------------------------------------------------------
 
 NGINX = """
-daemon off; master_process off; pid {folder}/pid; error_log stderr; worker_processes 1; events {{ }}
+daemon off; master_process off; pid "{folder}/pid"; error_log stderr; worker_processes 1;
+events {{ }}
 http {{
   access_log off;
-  client_body_temp_path {folder}; proxy_temp_path {folder}; fastcgi_temp_path {folder};
-  uwsgi_temp_path {folder}; scgi_temp_path {folder};
+  client_body_temp_path "{folder}"; proxy_temp_path "{folder}"; fastcgi_temp_path "{folder}";
+  uwsgi_temp_path "{folder}"; scgi_temp_path "{folder}";
   server {{
     listen 127.0.0.1:{port};
     location / {{ proxy_pass http://127.0.0.1:{page}; }}
