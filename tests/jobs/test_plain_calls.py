@@ -10,7 +10,9 @@ import trio
 from barnacle_trio import ProcessDown, ProcessExit, RemoteError
 from barnacle_trio._jobs import scheduler
 from barnacle_trio._jobs.dispatcher import BUSY_BACKOFF, LOST_BACKOFF
-from barnacle_trio.etf import Atom, ImproperList, Limits
+from barnacle_trio._node.open import MAX_MESSAGE
+from barnacle_trio._node.setup import message_limits
+from barnacle_trio.etf import Atom, ImproperList
 from barnacle_trio.testing import open_memory_nodes
 from tests.jobs.workers import (
     BOSS,
@@ -118,7 +120,7 @@ async def test_any_tag_is_answered(autojump_clock):
 
 async def test_local_call_fails_if_its_reply_is_too_large(autojump_clock):
     async def work(_node, _argument):
-        return [0] * Limits().max_elements
+        return [0] * message_limits(MAX_MESSAGE).max_elements
 
     async with open_shared_worker(work) as (_, _, worker, _, _):
         with pytest.raises(ProcessDown, match="system_limit"), trio.fail_after(1):
