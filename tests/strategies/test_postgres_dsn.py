@@ -1,13 +1,15 @@
 """Tests of connection strings for the `postgres` strategy: parsing, errors and secrecy."""
 
 import os
+import subprocess
+import sys
 import traceback
 
 import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, postgres
-from tests.support.programs import skip_reason
+from tests.support.programs import require_libpq, skip_reason
 
 pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
 
@@ -194,3 +196,19 @@ async def test_only_hostnames_are_resolved(monkeypatch):
     monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
     targets = await resolve({"host": "db.internal"})
     assert [target["hostaddr"] for target in targets] == ["fdaa::3", "10.0.0.1"]
+
+
+WITHOUT_USER_NAME = """
+import os
+from barnacle_trio import postgres
+
+postgres("postgresql://ann@db/first")  # This loads the modules, which the next user may not read.
+os.setuid(54321)
+postgres("postgresql://ann@db/second")
+"""
+
+
+@pytest.mark.needs_hosts  # It needs root.
+def test_dsn_is_valid_under_a_user_id_without_a_name():
+    require_libpq()
+    subprocess.run([sys.executable, "-c", WITHOUT_USER_NAME], check=True)
