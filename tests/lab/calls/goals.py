@@ -96,6 +96,14 @@ def plan_turns(rng: random.Random, seed: int) -> Plan:
     return replace(plan, steps=tuple(steps))
 
 
+def plan_repair(rng: random.Random, seed: int) -> Plan:
+    """A broken worker recovers while calls wait for the other one. It must not stay avoided."""
+    plan = _cluster(rng, seed, "repair", callers=1, workers=2, slots=1)
+    fault = Step(0, "break", plan.workers[0], seconds=rng.choice([1, 2]))
+    calls = [Step(0.5, "run", plan.callers[0], work=Work("f", seconds=4))] * 20
+    return replace(plan, steps=(fault, *calls))
+
+
 PLANNERS = {
     "overload": plan_overload,
     "web": plan_web,
@@ -104,6 +112,7 @@ PLANNERS = {
     "streams": plan_streams,
     "pool": plan_pool,
     "turns": plan_turns,
+    "repair": plan_repair,
 }
 
 

@@ -22,7 +22,10 @@ from tests.lab.calls.plan import FAULTS, Plan, RandomPlanner, Step, Work
 from tests.lab.calls.world import World
 
 # Random steps find the most, and above all with many faults.
-PROFILE_MIX = (*PLANNERS, *[*FAULTS, "drain", "deploy", "network", "chaos", "chaos", "chaos"] * 2)
+PROFILE_MIX = (
+    *(name for name in PLANNERS if name != "repair"),  # Its few variants need no random draws.
+    *[*FAULTS, "drain", "deploy", "network", "chaos", "chaos", "chaos"] * 2,
+)
 
 
 def make_plan(seed: int, profile: str, *, threads: bool) -> Plan:
