@@ -46,10 +46,13 @@ async def open_cluster(
     tls = connection.tls.options() or _tls_from_variables()
     cookie = await connection.cookie.find(required=True)
     timeout = connect_timeout or default_timeout
+    host = None
+    if peer is not None:
+        host, timeout = await connection.choose_host(peer, tls, cookie, timeout)
     settings = ClientSettings(
         strategy=strategy,
         cookie=cookie,
-        host=None if peer is None else await connection.choose_host(peer, tls, cookie, timeout),
+        host=host,
         tls=tls,
         epmd=None if connection.fixed_port is None else FixedPort(connection.fixed_port),
         connect_timeout=timeout,

@@ -2,13 +2,17 @@
 
 import re
 import socket
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
+import trio
 
-from barnacle_trio import epmd, open_barnacle, open_node
-from barnacle_trio.cli._options import choose_local_host
+from barnacle_trio import NodeName, PeerUnreachable, epmd, open_barnacle, open_node
+from barnacle_trio.cli import _options
+from barnacle_trio.cli._options import ConnectOptions, choose_local_host
 from tests.remote.shop import nap
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import barnacle, tls_flags
@@ -75,6 +79,21 @@ async def test_command_does_not_dial_again_after_an_unanswered_probe(lab, words)
         frozen.accept()[0].close()
         with pytest.raises(BlockingIOError):
             frozen.accept()
+
+
+async def test_slow_probe_of_a_fake_node_shortens_the_timeout(lab, monkeypatch, autojump_clock):
+    async def connect(_peer):
+        await trio.sleep(4.5)
+        raise PeerUnreachable("no answer")
+
+    async def choose_local_host(host, tls=None):
+        await trio.lowlevel.checkpoint()
+        return host if tls is None else "ops.example"
+
+    monkeypatch.setattr(_options, "choose_local_host", choose_local_host)
+    monkeypatch.setattr(_options, "open_node", lambda *_, **__: nullcontext(Mock(connect=connect)))
+    chosen = await ConnectOptions().choose_host(NodeName("w@127.0.0.1"), lab.options(), COOKIE, 10)
+    assert chosen == ("ops.example", 6)
 
 
 async def test_wrong_cookie_is_not_blamed_on_the_host_name(lab):
