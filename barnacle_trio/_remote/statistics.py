@@ -220,7 +220,6 @@ class ServedFunction:
             self._timeout_location = (oldest and oldest.location()) or self._timeout_location
 
     def timeouts_reported(self, count: int) -> None:
-        self._timeouts.add(trio.current_time(), count)
         self._waiting_timeouts.add(trio.current_time(), count)
 
     def stream_delivered(self, call: RunningCall) -> None:
@@ -293,7 +292,7 @@ class ServedFunction:
             problems=[(kind, text) for kind, text in problems.items() if text],
             consecutive_errors=self._failures - earlier_failures,
             seconds_since_success=min(now - succeeded_at, MAX_NUMBER),
-            timeouts=self._timeouts.recent(now),
+            timeouts=self._timeouts.recent(now) + waiting(),
             failures=self._recent_failures.recent(now),
             successes=runs.results["ok"],
             waiting_timeouts=waiting(),
