@@ -55,7 +55,7 @@ class MissedMessages:
 @dataclass(slots=True, eq=False)
 class _Subscription:
     channel: trio.MemorySendChannel[Any]
-    limit: int  # The channel has one more slot, so that `close` can report the last drops.
+    limit: int  # The channel has one more slot, in which `PubSub.close` reports the last drops.
     missed: int = 0
     is_watched: bool = False  # whether a task runs `watch`
 
@@ -74,7 +74,7 @@ class _Subscription:
             return self.missed > 1
 
         if self.missed:
-            self._send_missed()
+            self.send_missed()
         self.channel.send_nowait(message)
         return True
 
@@ -84,15 +84,10 @@ class _Subscription:
             await trio.sleep(MISSED_CHECK_INTERVAL)
             # If this took the only free slot, a subscriber that stays slow would get no messages.
             if self.missed and self.free_slots > 1:
-                self._send_missed()
+                self.send_missed()
         self.is_watched = False
 
-    def close(self) -> None:
-        if self.missed:
-            self._send_missed()
-        self.channel.close()
-
-    def _send_missed(self) -> None:
+    def send_missed(self) -> None:
         count, self.missed = self.missed, 0
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # It has no reader.
             self.channel.send_nowait(MissedMessages(count))
@@ -145,10 +140,9 @@ class PubSub:
         subscription = _Subscription(send, max_buffer_size)
         self._subscriptions.setdefault(topic, []).append(subscription)
         try:
-            with receive:
+            with send, receive:
                 yield receive
         finally:
-            subscription.close()
             subscriptions = self._subscriptions[topic]
             subscriptions.remove(subscription)
             if not subscriptions:
@@ -291,7 +285,9 @@ class PubSub:
         self._closed = True
         for subscriptions in self._subscriptions.values():
             for subscription in subscriptions:
-                subscription.close()
+                if subscription.missed:
+                    subscription.send_missed()
+                subscription.channel.close()
 
 
 @asynccontextmanager

@@ -325,7 +325,7 @@ async def test_broadcast_while_pubsub_closes_raises_only_that_it_is_closed(singl
                 await pubsub.direct_broadcast(single_node.name, "t", 3)
 
     for ticks in list(range(8)) * 4:
-        async with trio.open_nursery() as outer, open_pubsub(single_node, NAME) as pubsub:
+        async with trio.open_nursery() as outer, open_pubsub(single_node, NAME) as pubsub:  # noqa: ASYNC112 - the task outlives the pubsub
             await outer.start(overflow, ticks)
         with pytest.raises(trio.ClosedResourceError):
             await pubsub.broadcast("t", 4)
@@ -342,7 +342,7 @@ async def test_drops_are_reported_when_node_drains(single_node):
         assert [message async for message in messages] == [0, 1, MissedMessages(3)]
 
 
-async def test_error_leaves_slow_subscription_unwrapped(single_node):
+async def test_error_leaves_slow_subscription_unwrapped(single_node, autojump_clock):
     async def fall_behind():
         async with pubsub.subscribe("t", max_buffer_size=2):
             for number in range(5):
@@ -350,8 +350,12 @@ async def test_error_leaves_slow_subscription_unwrapped(single_node):
             raise KeyError
 
     async with open_pubsub(single_node, NAME) as pubsub:
+        await trio.sleep(5)
+        tasks = trio.lowlevel.current_statistics().tasks_living
         with pytest.raises(KeyError):
             await fall_behind()
+        await trio.sleep(1)
+        assert trio.lowlevel.current_statistics().tasks_living == tasks
 
 
 async def test_unknown_name_warns_once(a, b, caplog):
