@@ -60,8 +60,10 @@ async def test_released_worker_is_listed_without_numbers(run_version):
 FAILING_WORKER = WORKER.replace("-> int: ...", "-> int: raise OSError")
 
 
-@pytest.mark.parametrize("release", ["c9582fbc", "95299658"])
-async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(run_version, release):
+@pytest.mark.parametrize(("release", "its_code"), [("c9582fbc", 0), ("95299658", 3)])
+async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(
+    run_version, release, its_code
+):
     def broken(text):
         raise OSError
 
@@ -78,6 +80,6 @@ async def test_outage_is_marked_beside_release_that_reports_fewer_numbers(run_ve
                 await new.run(embed.options(node=worker), "")
 
         assert "! embed: 10 of 10 calls" in await output("functions", new.name, code=3)
-        table = json.loads(await output("functions", "--json", old))
+        table = json.loads(await output("functions", "--json", old, code=its_code))
         assert (table["functions"][0]["errors"], table["unreported"]) == (10, [])
         nursery.cancel_scope.cancel()
