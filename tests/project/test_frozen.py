@@ -39,7 +39,8 @@ async def test_frozen_program_runs(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     freeze = (sys.executable, "-m", "PyInstaller", "--log-level", "ERROR", "program.py")
     # Our dependencies import these if they are installed, and bundling them takes minutes.
-    freeze += tuple(f"--exclude-module={name}" for name in ("hypothesis", "pytest", "numpy", "PIL"))
+    unused = "hypothesis pytest _pytest numpy PIL IPython gevent pygments pydantic setuptools"
+    freeze += tuple(f"--exclude-module={name}" for name in unused.split())
     async with run_program(*freeze, cwd=tmp_path) as building:
         assert (await building.end(None, seconds=300)).code == 0
     async with run_program(tmp_path / "dist" / "program" / "program") as program:
