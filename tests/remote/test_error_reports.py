@@ -5,6 +5,7 @@ import logging
 import re
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
+from contextvars import Context
 from functools import partial
 
 import anyio
@@ -17,6 +18,7 @@ from barnacle_trio import RemoteError, propagate_context, remote
 from barnacle_trio._execution.failure_log import INTERVAL_SECONDS, MAX_ERRORS_PER_INTERVAL
 from barnacle_trio._remote.function import with_max_concurrent
 from barnacle_trio._util import propagation
+from barnacle_trio._util.sentry import fork_sentry_scope
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote import buggy
 from tests.remote.buggy import request_id
@@ -150,6 +152,37 @@ async def test_calls_get_no_scope_unless_sentry_is_initialized():
     with sentry_sdk.isolation_scope() as scope:
         async with open_worker(scope_id) as node:
             assert await node.run(scope_id) == id(scope)
+
+
+def test_uninitialized_sentry_creates_no_client(monkeypatch):
+    sentry_sdk = pytest.importorskip(
+        "sentry_sdk", reason="it needs Sentry (pip install sentry-sdk)"
+    )
+    sentry_sdk.get_global_scope()
+    created = []
+    monkeypatch.setattr(sentry_sdk.client.BaseClient, "__init__", lambda self: created.append(self))
+    Context().run(fork_sentry_scope)
+    assert not created
+
+
+@pytest.mark.parametrize("open_scope", ["new_scope", "isolation_scope"])
+async def test_calls_get_a_scope_if_the_sentry_client_is_not_global(open_scope, sentry_events):
+    import sentry_sdk
+
+    @remote
+    async def pay(tag: str) -> None:
+        sentry_sdk.set_tag(tag, "paying")
+        raise ValueError(tag)
+
+    with getattr(sentry_sdk, open_scope)() as scope:
+        scope.set_client(sentry_sdk.get_client())
+        sentry_sdk.get_global_scope().set_client(None)
+        async with open_worker(pay) as node:
+            for tag in ("first", "second"):
+                with pytest.raises(RemoteError):
+                    await node.run(pay, tag)
+
+    assert [list(event["tags"]) for event in sentry_events] == [["first"], ["second"]]
 
 
 def call_data(event):
