@@ -8,6 +8,8 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import cache
 from typing import Any
 
 import trio
@@ -23,7 +25,6 @@ _CACHE_ATTRIBUTES = ("default_timeout", "key_func", "key_prefix", "version")
 
 _this_thread = threading.local()
 _idle_caches: list[dict[str, Any]] = []  # The backends, by alias, of calls that have ended.
-_initial_attributes: dict[str, dict[str, Any]] = {}  # By alias, as the import has left them.
 
 
 def set_up() -> None:
@@ -47,6 +48,24 @@ def prepare_processes() -> None:
 
     if apps.ready and read_variable(SETTINGS_VARIABLE) is not None:
         INITIALIZERS.append(django.setup)
+
+
+def record_cache_attributes() -> None:
+    """Read the import's cache backends in its thread, since asgiref hides them from the others."""
+    from django.core.cache import caches
+
+    if _has_settings() and caches.all(initialized_only=True):
+        for alias in caches:
+            with suppress(Exception):  # As in `_borrow_caches`.
+                # This may create a backend, which async calls must not inherit and share.
+                copy_context().run(_initial_attributes, alias)
+
+
+@cache
+def _initial_attributes(alias: str) -> dict[str, Any]:
+    from django.core.cache import caches
+
+    return {name: getattr(caches[alias], name, None) for name in _CACHE_ATTRIBUTES}
 
 
 def is_muted(handler: logging.Handler, record: logging.LogRecord) -> bool:
@@ -112,10 +131,9 @@ def _borrow_caches() -> Iterator[None]:
         with suppress(Exception):  # Only a function that uses a misconfigured cache should fail.
             if alias not in backends:
                 backends[alias] = caches.create_connection(alias)
-                found = {name: getattr(caches[alias], name, None) for name in _CACHE_ATTRIBUTES}
-                _initial_attributes.setdefault(alias, found)
+            attributes = _initial_attributes(alias)
             caches[alias] = backends[alias]
-            for name, value in _initial_attributes[alias].items():  # A call may have changed them.
+            for name, value in attributes.items():  # A call may have changed them.
                 setattr(backends[alias], name, value)
     try:
         yield

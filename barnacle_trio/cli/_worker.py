@@ -149,6 +149,7 @@ class ModuleWorker:
         if django.is_in_use():
             around = django.fresh_connections
             django.prepare_processes()
+            django.record_cache_attributes()
             if loop is None:
                 django.report_use_in_loop()
 

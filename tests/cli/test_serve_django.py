@@ -1,5 +1,6 @@
 """`barnacle serve` with real Django and a real PostgreSQL server."""
 
+import json
 import re
 import sys
 
@@ -164,6 +165,41 @@ async def test_cache_attributes_of_a_call_do_not_reach_the_next():
     require_modules("django")
     result = await trio.run_process([sys.executable, "-c", TENANTS], capture_stdout=True)
     assert result.stdout.decode().splitlines() == ["shop 1", "shop 1"]
+
+
+PREFIXES = """
+from barnacle_trio import remote
+from django.core.cache import cache, caches
+
+cache.key_prefix = "shop"
+
+def swap(alias: str) -> str:
+    prefix, caches[alias].key_prefix = caches[alias].key_prefix, "tenant"
+    return prefix
+
+@remote
+def in_thread(alias: str) -> str:
+    return swap(alias)
+
+@remote
+async def in_loop(alias: str) -> str:
+    return swap(alias)
+"""
+
+
+@pytest.mark.parametrize("loop", ["trio", "asyncio"])
+async def test_calls_start_with_the_cache_prefix_of_the_import(loop, tmp_path):
+    require_modules("django")
+    memory = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "KEY_PREFIX": "site"}
+    caches = {"broken": {"BACKEND": "missing.Cache"}, "default": memory, "unused": memory}
+    (tmp_path / "settings.py").write_text(f"CACHES = {caches}")
+    (tmp_path / "shop.py").write_text(PREFIXES)
+    env = environ(DJANGO_SETTINGS_MODULE="settings")
+    async with serving("shop", "--loop", loop, env=env, cwd=tmp_path):
+        assert json.loads(await output("call", "in_loop", "default")) == "shop"
+        for _ in range(2):
+            assert json.loads(await output("call", "in_thread", "default")) == "shop"
+            assert json.loads(await output("call", "in_loop", "unused")) == "site"
 
 
 async def test_documented_decorator(server, tmp_path):
