@@ -81,14 +81,20 @@ def _is_console(handler: logging.Handler) -> bool:
     return prints and not isinstance(handler, logging.FileHandler) and not _has_own_file(handler)
 
 
-def _has_own_file(handler: Any) -> bool:
+def _has_own_file(handler: logging.Handler) -> bool:
     """Return whether a handler's stream is a regular file other than the standard streams."""
+    file = _regular_file(getattr(handler, "stream", None))
+    standard = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return file is not None and file not in map(_regular_file, standard)
+
+
+def _regular_file(stream: Any) -> tuple[int, int] | None:
+    """Return the device and the inode of the regular file that a stream writes to, or None."""
     try:
-        status = os.fstat(handler.stream.fileno())
-        standard = [os.fstat(stream.fileno()) for stream in (sys.stdout, sys.stderr)]
-    except (AttributeError, OSError, ValueError):  # One of the streams has no open file.
-        return False
-    return S_ISREG(status.st_mode) and not any(os.path.samestat(status, s) for s in standard)
+        status = os.fstat(stream.fileno())
+    except Exception:  # A program's own stream may lack `fileno`, or implement it in any way.
+        return None
+    return (status.st_dev, status.st_ino) if S_ISREG(status.st_mode) else None
 
 
 def _accepts(handler: logging.Handler, record: logging.LogRecord) -> bool:

@@ -1,5 +1,6 @@
 """`barnacle serve`, as a real process that gets real signals."""
 
+import io
 import logging
 import os
 import queue
@@ -402,6 +403,16 @@ async def test_handlers_decide_what_is_printed(write_modules, tmp_path, handler,
     log = await log_of(write_modules, tmp_path, setup, "log.info('order paid')")
     assert re.findall(r"order (\w+)", log) == printed
     assert "is leaving" in log
+
+
+@pytest.mark.parametrize("name", ["stdout", "stderr"])
+def test_replacing_a_standard_stream_changes_no_console(name, tmp_path, monkeypatch):
+    with (tmp_path / "out").open("w") as out, (tmp_path / "audit.log").open("w") as audit:
+        monkeypatch.setattr(sys, f"__{name}__", out)
+        monkeypatch.setattr(sys, name, io.StringIO())
+        assert not _is_console(logging.StreamHandler(audit))
+        monkeypatch.setattr(sys, name, audit)
+        assert _is_console(logging.StreamHandler(out))
 
 
 def test_standard_stream_in_a_file_is_a_console(tmp_path, monkeypatch):
