@@ -55,10 +55,14 @@ def require_usable(model: Any) -> None:
 def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, str]:
     """Map each pydantic field's name to its keyword in the constructor, which may be an alias."""
     names = {name: name for name in fields}
-    if not (config.get("validate_by_name") or config.get("populate_by_name")):
+    accepts_names = config.get("validate_by_name") or config.get("populate_by_name")
+    if config.get("validate_by_alias") is not False and not accepts_names:
+        generator = config.get("alias_generator")
         for name, field in fields.items():
+            given = field.validation_alias
             # Before 2.12, the fields of a dataclass lack their generated aliases.
-            given = field.validation_alias or _generate_alias(config.get("alias_generator"), name)
+            if generator and (given is None or field.alias_priority == 1):
+                given = _generate_alias(generator, name)
             aliases = getattr(given, "choices", [given])
             names[name] = next((alias for alias in aliases if isinstance(alias, str)), name)
     return names
@@ -66,8 +70,8 @@ def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[st
 
 def _generate_alias(generator: Any, name: str) -> Any:
     """Return the validation alias from a function or an ``AliasGenerator``, if there is one."""
-    if generator is None or callable(generator):
-        return generator and generator(name)
+    if callable(generator):
+        return generator(name)
     alias, validation_alias, _serialization_alias = generator.generate_aliases(name)
     return validation_alias or alias
 

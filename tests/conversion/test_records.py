@@ -364,6 +364,25 @@ def test_generated_aliases_with_fake_fields_of_pydantic_2_11(generator):
     assert_arrives(Row(firstName="Ann"), Row)
 
 
+def test_overridden_alias_with_fake_fields_of_pydantic_2_11():
+    @pydantic.dataclasses.dataclass(config={"alias_generator": to_camel})
+    class Row:
+        first_name: str = pydantic.Field("", alias="name", alias_priority=1)
+
+    Row.__pydantic_fields__["first_name"].validation_alias = "name"
+    assert_arrives(Row(firstName="Ann"), Row)
+
+
+def test_pydantic_dataclass_that_accepts_no_aliases():
+    config = {"alias_generator": to_camel, "validate_by_alias": False}
+
+    @pydantic.dataclasses.dataclass(config=config)
+    class Row:
+        first_name: str = ""
+
+    assert_arrives(Row(first_name="Ann"), Row)
+
+
 def test_unresolved_annotation_is_refused():
     assert "annotations of Unresolved: name 'Missing'" in annotation_error(Unresolved)
 
