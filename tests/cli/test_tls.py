@@ -1,5 +1,6 @@
 """How commands name themselves with TLS, and what they say about refused certificates."""
 
+import math
 import re
 import socket
 from contextlib import nullcontext
@@ -11,7 +12,8 @@ import pytest
 import trio
 
 from barnacle_trio import NodeName, PeerUnreachable, epmd, open_barnacle, open_node
-from barnacle_trio.cli import _options
+from barnacle_trio.cli import _console, _doctor, _options
+from barnacle_trio.cli._console import CommandError
 from barnacle_trio.cli._options import ConnectOptions, choose_local_host
 from tests.remote.shop import nap
 from tests.support.beam import COOKIE, unique
@@ -66,7 +68,7 @@ async def test_commands_with_a_certificate_for_a_host_name(lab, nursery, check_n
 
 
 @pytest.mark.parametrize("words", ["ping", "call nap 0 --node"])
-async def test_command_does_not_dial_again_after_an_unanswered_probe(lab, words):
+async def test_command_ends_with_the_error_of_an_unanswered_probe(lab, words):
     flags = tls_flags(lab.options("ops.example", file="ops"))
     # As for a frozen node, the kernel accepts connections to this socket, and nothing reads them.
     with socket.create_server(("127.0.0.1", 0)) as frozen:
@@ -74,26 +76,52 @@ async def test_command_does_not_dial_again_after_an_unanswered_probe(lab, words)
         result = await barnacle(*words.split(), "frozen@127.0.0.1", *options)
         assert result.code == 1
         assert re.search("does not answer the TLS handshake|no answer within 2 s", result.err)
-
-        frozen.setblocking(False)
-        frozen.accept()[0].close()
-        with pytest.raises(BlockingIOError):
-            frozen.accept()
+        assert "could not connect to any node" not in result.err
 
 
-async def test_slow_probe_of_a_fake_node_shortens_the_timeout(lab, monkeypatch, autojump_clock):
+async def test_doctor_does_not_wait_again_after_a_fake_probe(lab, monkeypatch):
+    monkeypatch.setattr(ConnectOptions, "choose_host", Mock(side_effect=CommandError("no answer")))
+    monkeypatch.setattr(_console, "configure_logging", Mock())
+    monkeypatch.setattr(_doctor, "read_tls_variables", lab.options)
+    monkeypatch.setenv("BARNACLE_COOKIE", COOKIE)
+    with socket.create_server(("127.0.0.1", 0)) as frozen, trio.fail_after(30):
+        connection = ConnectOptions(fixed_port=frozen.getsockname()[1])
+        with pytest.raises(CommandError, match="no answer to the TLS handshake within 3600 s"):
+            await _doctor.doctor(NodeName("frozen@127.0.0.1"), connection=connection, timeout=3600)
+
+
+async def probe_fake_node(lab, monkeypatch, *, dial_seconds, thaws_after=math.inf):
+    """Choose a host within 10 s, for a frozen node whose dials fail after ``dial_seconds``."""
+    thaws_at = trio.current_time() + thaws_after
+
     async def connect(_peer):
-        await trio.sleep(4.5)
-        raise PeerUnreachable("no answer")
+        with trio.move_on_at(thaws_at):
+            await trio.sleep(dial_seconds)
+            raise PeerUnreachable("it may be frozen")
 
     async def choose_local_host(host, tls=None):
         await trio.lowlevel.checkpoint()
         return host if tls is None else "ops.example"
 
     monkeypatch.setattr(_options, "choose_local_host", choose_local_host)
+    monkeypatch.setattr(_options, "reserve_basename", lambda prefix: f"{prefix}1")
     monkeypatch.setattr(_options, "open_node", lambda *_, **__: nullcontext(Mock(connect=connect)))
-    chosen = await ConnectOptions().choose_host(NodeName("w@127.0.0.1"), lab.options(), COOKIE, 10)
-    assert chosen == ("ops.example", 6)
+    return await ConnectOptions().choose_host(NodeName("w@127.0.0.1"), lab.options(), COOKIE, 10)
+
+
+async def test_slow_probe_of_a_fake_node_shortens_the_timeout(lab, monkeypatch, autojump_clock):
+    assert await probe_fake_node(lab, monkeypatch, dial_seconds=4.5) == ("ops.example", 6)
+
+
+async def test_probe_finds_a_fake_node_that_thaws_late(lab, monkeypatch, autojump_clock):
+    chosen = await probe_fake_node(lab, monkeypatch, dial_seconds=7, thaws_after=8)
+    assert chosen == ("ops.example", 2)
+
+
+async def test_probe_of_a_fake_node_fails_at_its_timeout(lab, monkeypatch, autojump_clock):
+    with pytest.raises(CommandError, match="it may be frozen"):
+        await probe_fake_node(lab, monkeypatch, dial_seconds=7)
+    assert trio.current_time() == 10
 
 
 async def test_wrong_cookie_is_not_blamed_on_the_host_name(lab):
