@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, open_node
-from tests.support.beam import COOKIE, open_beam, unique
+from tests.support.beam import COOKIE, NO_AUTO_CONNECT, open_beam, unique
 from tests.support.process import until
 
 WORKERS = Atom("workers")
@@ -44,8 +44,9 @@ class BeamPeer:
 
 
 @asynccontextmanager
-async def open_pair(erlang, hidden="nobody"):
-    flags = ("-hidden",) if hidden == "they" else ()
+async def open_pair(erlang, hidden="nobody", flags=()):
+    if hidden == "they":
+        flags = ("-hidden", *flags)
     async with (
         open_node(unique("py"), cookie=COOKIE, hidden=hidden == "we") as node,
         open_beam(erlang, flags=flags) as beam,
@@ -81,7 +82,8 @@ any_hidden = pytest.mark.parametrize("hidden", ["nobody", "we", "they"])
 @any_hidden
 async def test_both_nodes_know_all_members(erlang, hidden):
     """Covers joins before connecting, repeated joins, leaves, exits and disconnections."""
-    async with open_pair(erlang, hidden) as (node, peer):
+    # The BEAM node would dial again if it handled one of our messages after the disconnection.
+    async with open_pair(erlang, hidden, NO_AUTO_CONNECT) as (node, peer):
         async with node.open_mailbox() as box:
             box.join_group("pg", WORKERS)
             await peer.join()
