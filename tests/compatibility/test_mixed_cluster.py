@@ -239,7 +239,9 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("release", RELEASES)
-async def test_released_port_mapper_serves_new_nodes(run_version, release, epmd_port):
+async def test_released_port_mapper_serves_new_nodes(run_version, release, port, monkeypatch):
+    # The detached port mapper of an earlier test may still use the usual port.
+    monkeypatch.setenv("ERL_EPMD_PORT", str(port))
     async with run_version(release, SERVE_PORT_MAPPER) as port_mapper:
         await port_mapper.line("ready")
 
@@ -252,7 +254,7 @@ async def test_released_port_mapper_serves_new_nodes(run_version, release, epmd_
                 assert await barnacle.wait_for_nodes(1) == {b.name}
 
             assert await b.ping(a.name)
-            assert set(await names("127.0.0.1", epmd_port)) == {"a", "b"}
+            assert set(await names("127.0.0.1", port)) == {"a", "b"}
             assert port_mapper.process.poll() is None
 
     assert "Traceback" not in port_mapper.err
