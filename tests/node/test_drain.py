@@ -1,5 +1,6 @@
 """Tests of `Node.drain`: running calls, late calls, and connections during the drain."""
 
+import re
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
@@ -419,3 +420,26 @@ async def test_last_messages_reach_sending_peer(long_goodbye_timeouts, node, pee
     await trio.sleep(0.1)
     assert len(await read_all(peer.stream)) > 2 * 75_000
     await peer.stream.aclose()
+
+
+@pytest.mark.parametrize(
+    ("size", "silence", "warnings"), [(100, 0, 0), (2_000_000, 0, 1), (2_000_000, 8, 0)]
+)
+async def test_closing_warns_of_unsent_data_unless_the_peer_is_down(
+    autojump_clock, network, caplog, size, silence, warnings
+):
+    async def send_slowly(data):
+        await trio.sleep(len(data) / 750_000)
+        await send_all(data)
+
+    async with network.open_node(A), network.open_node(B) as b:
+        await b.connect(A)
+        stream = b._runtime.peers.get(A).stream
+        send_all, stream.send_all = stream.send_all, send_slowly
+        if silence:
+            network.cut(A, B)
+            await trio.sleep(silence)
+        await b.send(("somebody", A), bytes(size))
+
+    pattern = rf"\[{A}\] .* \d+ bytes unsent.* drain\(\)"
+    assert len(re.findall(pattern, caplog.text)) == warnings
