@@ -18,6 +18,7 @@ who is disconnected     `pruning.py`                    `connections.py`
 `api.py`               `open_barnacle` and the other entry points; `options.py` checks them
 `peers.py`             the plan's record of a peer: its listing, its connection and its dials
 `hooks.py`             what a `Node` offers beyond the protocols in `_transport.py`
+`joining.py`           makes the operations of a starting node wait for the first round
 `listeners.py`         the channels that carry events to users
 `reporter.py`          statistics, status and log lines; no decision depends on them
 `strategy_service.py`  the background task of a strategy, and the steps of a drain

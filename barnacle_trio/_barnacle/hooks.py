@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
 import trio
@@ -11,6 +11,7 @@ import trio
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._transport import unwrap_transport
+from .joining import Joining
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +21,7 @@ class NodeHooks:
     overview: Overview  # All barnacles on a transport share it.
     closed: trio.Event | None = None  # It is set once the node has drained or closed.
     is_draining: Callable[[NodeName], bool] = lambda _peer: False
+    joining: Joining = field(default_factory=Joining)
 
 
 # The overviews of transports that are not nodes, keyed by `id` because a transport may be

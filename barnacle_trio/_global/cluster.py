@@ -65,7 +65,7 @@ class ClusterServices:
             from .member_names import MemberNames
 
             member = GlobalMember(context, self._lock_server, resolver)
-            names = MemberNames(member)
+            names = MemberNames(member, context.joining)
             self._member = member
             self._peer_listener = member
             self.names = names

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from barnacle_trio._barnacle.joining import Joining
 from barnacle_trio._errors import ConfigurationError, ProcessExit
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._names import NodeName
@@ -82,6 +83,7 @@ class NodeContext(NamedTuple):
     nursery: trio.Nursery
     hidden: bool
     member: bool
+    joining: Joining
 
 
 class ExclusiveWork:
@@ -183,6 +185,7 @@ class Locks:
             raise ConfigurationError(
                 f"this task already holds the lock {safe_repr(resource)}, and would wait for itself"
             )
+        await self.context.joining.wait()
         await trio.lowlevel.checkpoint()
 
         queue = self._queues.setdefault(owner.key, trio.Semaphore(1))

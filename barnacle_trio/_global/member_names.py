@@ -12,6 +12,7 @@ from typing import Any
 
 import trio
 
+from barnacle_trio._barnacle.joining import Joining
 from barnacle_trio._errors import ConfigurationError, PeerUnreachable
 from barnacle_trio._names import NodeName, parse_name
 from barnacle_trio.distribution._processes.exposed import Functions
@@ -50,9 +51,10 @@ class MemberNames(GlobalNames):
 
     loss_detection_delay = 0.0
 
-    def __init__(self, member: GlobalMember) -> None:
+    def __init__(self, member: GlobalMember, joining: Joining) -> None:
         self._member = member
         self._nursery = member.nursery
+        self._joining = joining
         self.change_callbacks = member.change_callbacks
         # Lets only one local task at a time compete for the names lock.
         self._local_lock = trio.Lock()

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 
+from barnacle_trio._barnacle.joining import Joining
 from barnacle_trio._errors import (
     ConfigurationError,
     ConnectError,
@@ -64,6 +65,7 @@ class GlobalNames(Protocol):
     # These are called when `unavailable_reason` or `node_count` may have changed.
     change_callbacks: set[Callable[[], None]]
     _nursery: trio.Nursery
+    _joining: Joining
 
     async def register(self, name: Any, process: Pid | Process) -> bool:
         """Implement `Node.register_name`."""
@@ -85,7 +87,8 @@ class GlobalNames(Protocol):
 
     async def locate(self, name: GlobalName) -> Pid:
         """Return the process that has a global name, or raise `ProcessDown` if there is none."""
-        pid = await self.whereis(name.name)
+        async with self._joining.turn():  # Concurrent lookups would reorder the waiting messages.
+            pid = await self.whereis(name.name)
         if pid is None:
             raise ProcessDown(NOPROC, f"the process with the global name {safe_repr(name.name)}")
         return pid
@@ -100,6 +103,7 @@ class GlobalNames(Protocol):
     async def _find(self, name: GlobalName, callback: Callable[[Pid | Atom], None]) -> None:
         result: Pid | Atom = NOCONNECTION
         try:
+            await self._joining.wait()
             result = await self.whereis(name.name) or NOPROC
         except Exception as error:  # A bad reply from a peer must not crash this node.
             logger.debug("could not look up the global name %s: %r", safe_repr(name.name), error)
@@ -141,6 +145,7 @@ class GuestNames(GlobalNames):
         self._messaging = context.messaging
         self._call = context.call
         self._nursery = context.nursery
+        self._joining = context.joining
         self._local_name = NodeName(context.processes.identifiers.node.name)
         self._pid = context.processes.identifiers.make_pid()
 

@@ -54,6 +54,7 @@ class Singletons:
     def __init__(self, names: GlobalNames, context: NodeContext, work: ExclusiveWork) -> None:
         self._names = names
         self._work = work
+        self._joining = context.joining
         self._messaging = context.messaging
         self._nursery = context.nursery
 
@@ -93,6 +94,7 @@ class Singletons:
         log = RateLimitedLogger(logger, interval=WARNING_INTERVAL)
         failures = 0
         while True:
+            await self._joining.wait()
             if self._quorum_problem(at_least):
                 on_standby()
             await self._wait_for_quorum(name, at_least, log)

@@ -73,6 +73,9 @@ class Node:
     A *destination* is a `Pid`, an alias (a `Reference`), a tuple ``(registered name, node)`` of
     plain `str`, or a `GlobalName`. A *term* is a Python value that can be sent; see
     `barnacle_trio.etf`.
+
+    A node is *joining* until its first barnacle has discovered and dialled its peers, for at most
+    10 s. Locks, singletons and global names wait until it has joined.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -86,6 +89,7 @@ class Node:
             overview=self._runtime.overview,
             closed=self._runtime.cluster.work.node_closed,
             is_draining=partial(is_peer_draining, self._runtime),
+            joining=self._runtime.joining,
         )
 
     # -- identity, connections and status ----------------------------------------------------------
@@ -417,7 +421,7 @@ class Node:
                 await node.run(reload.options(node=name))
 
         These are connected nodes, including hidden ones, and this node itself. The result comes
-        from local knowledge, but this waits up to 1 s for a peer that has just connected.
+        from local knowledge, but this waits up to 1 s for peers, as `group_members` does.
 
         Raises:
           ConfigurationError: the function is not decorated, or has an unsupported annotation.
@@ -649,8 +653,8 @@ class Node:
         """Return the members of a ``pg`` group, on this node and all peers, including hidden ones.
 
         A process is listed once for each time that it joined. If this is the first use of the scope
-        on this node, or a peer has just connected, this waits up to 1 s for the peers to report
-        their members.
+        on this node, a peer has just connected, or this node is joining, this waits up to 1 s for
+        the peers to report their members.
 
         Args:
           scope: the name of the scope. OTP's default scope is ``"pg"``.
@@ -663,7 +667,7 @@ class Node:
         """
         self._runtime.check_open()
         pg_scope = self._runtime.groups.scope(scope)
-        await pg_scope.wait_for_discovery()
+        await self._runtime.joining.wait_briefly(pg_scope.wait_for_discovery)
         return pg_scope.members(group)
 
     async def local_group_members(self, scope: str, group: Any) -> list[Pid]:
@@ -691,8 +695,8 @@ class Node:
             async for change in node.group_changes("pg", Atom("workers")):
                 ring.update(change.members)
 
-        The first `GroupChange` has the current members, and waits for peers as `group_members`
-        does. Another follows after each change. A slow consumer gets several changes merged into
+        The first `GroupChange` has the current members, and waits up to 1 s for connected
+        peers. Another follows after each change. A slow consumer gets several changes merged into
         one, and misses a process that joined and left in between. The iterator does not need to be
         closed, and can be used again after a cancellation.
 
@@ -710,7 +714,7 @@ class Node:
         """
         self._runtime.check_open()
         pg_scope = self._runtime.groups.scope(scope)
-        await pg_scope.wait_for_discovery()
+        await self._runtime.joining.wait_briefly(pg_scope.wait_for_discovery)
         return pg_scope.names()
 
     async def serve_process(  # noqa: ASYNC128 - task_status is forwarded
@@ -1051,6 +1055,7 @@ class Node:
           trio.ClosedResourceError: the mailbox or this node was closed.
         """
         self._runtime.check_open()
+        await self._runtime.joining.wait()
         return await self._runtime.cluster.names.register(name, process)
 
     async def whereis_name(self, name: Any) -> Pid | None:
@@ -1061,6 +1066,7 @@ class Node:
           trio.ClosedResourceError: this node was closed.
         """
         self._runtime.check_open()
+        await self._runtime.joining.wait()
         return await self._runtime.cluster.names.whereis(name)
 
     async def unregister_name(self, name: Any) -> None:
@@ -1071,6 +1077,7 @@ class Node:
           trio.ClosedResourceError: this node was closed.
         """
         self._runtime.check_open()
+        await self._runtime.joining.wait()
         await self._runtime.cluster.names.unregister(name)
 
     async def run_singleton(
@@ -1133,7 +1140,7 @@ class Node:
           max_concurrent: as for `serve_process`.
           reply_errors: as for `serve_process`.
           task_status: for `trio.Nursery.start`, which returns None once the process has its name
-            on this node, or this node stands by.
+            on this node, or this node stands by. A node that is joining does neither yet.
 
         If cancelled, the process exits, and another node takes over. This returns when the node
         drains or is closed, and raises the same exceptions as `run_singleton`.

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from barnacle_trio._barnacle.joining import Joining
 from barnacle_trio._errors import ConnectError, NotANodeError, RemoteProtocolError
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._global.cluster import ClusterServices
@@ -92,6 +93,7 @@ class Runtime:
         # `drain`, and in the tasks that they start later.
         self.saw_drain: ContextVar[bool] | None = None
         self.identifiers = Identifiers(name, creation)
+        self.joining = Joining(self.check_open)
 
         self._build_connections()
         self._build_processes()
@@ -191,6 +193,7 @@ class Runtime:
             nursery=self.nursery,
             hidden=self.settings.hidden,
             member=self.settings.member,
+            joining=self.joining,
         )
         self.cluster = ClusterServices(context, node_services)
 
@@ -357,6 +360,7 @@ class Runtime:
         check_seconds("grace", grace, allow_zero=True, finite=True)
         if self.active_drain is None:
             self.check_open()
+            self.joining.end()
             self.active_drain = Drain(self)
             self.nursery.start_soon(self.active_drain.run, name=f"drain {self.name}")
         await self.active_drain.wait(grace)
@@ -406,6 +410,7 @@ class Runtime:
         """Mark the node as closed, and wake all tasks that wait for it."""
         self.closed = True
         self.manager.closed = True
+        self.joining.end()
         self.peers.wake()
         self.cluster.work.node_closed.set()
         self.processes.leave()

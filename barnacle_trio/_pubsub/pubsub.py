@@ -18,7 +18,7 @@ import trio
 from barnacle_trio._compat import pickle_by_name
 from barnacle_trio._errors import ConfigurationError, ConnectError, NodeCrashed
 from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._node.node import Node
+from barnacle_trio._node.node import Node, runtime_of
 from barnacle_trio._util.background import open_background
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.validation import check_count
@@ -104,6 +104,7 @@ class PubSub:
         self._nursery: trio.Nursery | None = None  # `open_pubsub` sets it.
         self._closed = False
         self._warned_no_peers = False
+        self._warned_joining = False
 
     def __repr__(self) -> str:
         return f"<PubSub {self.name!r} of {self._node.name}>"
@@ -151,7 +152,7 @@ class PubSub:
     async def broadcast(self, topic: str, message: Any) -> None:
         """Send a message to all subscribers of a topic, on this node and on connected nodes.
 
-        This waits up to 1 s for newly connected nodes to report whether they run this pubsub. It
+        This waits up to 1 s for this node to join, and for new peers to report their pubsubs. It
         also waits while more than 1 MiB is queued for a node. A node that disconnects in the
         meantime does not get the message. If cancelled, some nodes may have received it.
 
@@ -215,12 +216,23 @@ class PubSub:
                 blocked.append(member)
         self._deliver_local(topic, term, dispatcher)
 
-        if not remote:
+        if not remote and runtime_of(self._node).joining.is_active:
+            self._warn_joining()
+        elif not remote:
             self._warn_no_peers()
         if blocked:
             async with trio.open_nursery() as nursery:
                 for member in blocked:
                     nursery.start_soon(self._send, member, message)
+
+    def _warn_joining(self) -> None:
+        if not self._warned_joining:
+            self._warned_joining = True
+            logger.warning(
+                "a broadcast of the pubsub %s reached no other node, because this node has not "
+                "joined its cluster yet: wait until a node is connected before you broadcast",
+                self.name,
+            )
 
     def _warn_no_peers(self) -> None:
         """Warn once that no connected node runs this pubsub, since its name may be misspelt."""

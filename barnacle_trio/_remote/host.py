@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 import trio
 
+from barnacle_trio._barnacle.joining import Joining
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._jobs.protocol import Level
 from barnacle_trio._jobs.submitter import Submitter
@@ -26,6 +27,7 @@ class Host(Protocol):
 
     name: NodeName
     nursery: trio.Nursery
+    joining: Joining
     peers: PeerTable
     processes: Processes
     groups: Groups

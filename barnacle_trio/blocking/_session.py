@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from barnacle_trio._client.node import ClientSettings as ClientSettings
 from barnacle_trio._client.node import open_client_parts
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio._util.background import open_background
 from ._reachability import Reachability
 
@@ -29,6 +30,7 @@ async def open_session(settings: ClientSettings) -> AsyncIterator[Session]:
         open_client_parts(settings) as (node, barnacle, strategy_label),
         open_background("the client") as nursery,
     ):
+        runtime_of(node).joining.end()  # `Reachability` decides how long this client waits.
         reachability = Reachability(node.name, barnacle, strategy_label, settings.connect_timeout)
         nursery.start_soon(reachability.run)
         yield Session(node, reachability)

@@ -26,7 +26,7 @@ async def test_fastapi_route_with_request_ids(tmp_path, port):
         return re.findall(r"^([0-9a-f]{8}) prices: looking up 'fig'$", worker.err, re.MULTILINE)
 
     require_modules("fastapi", "uvicorn")
-    (application, logs, middleware), (prices,) = programs("py"), programs("python")
+    (application, _, logs, middleware), (prices,) = programs("py"), programs("python")
     files = {"web": application + middleware, "logs": logs, "prices": "import logs\n" + prices}
     for name, text in files.items():
         (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
@@ -44,3 +44,36 @@ async def test_fastapi_route_with_request_ids(tmp_path, port):
             assert (await ask(port, "/price/fig")).status == 503
         finally:
             await web.end()  # Killing uvicorn would leave its workers running.
+
+
+FULL_NODE_IMPORTS = """
+import asyncio, logging, os
+from contextlib import asynccontextmanager
+from barnacle_trio import aio, local_epmd
+from fastapi import FastAPI
+"""
+
+JOB_THAT_FAILS_ONCE = """
+app = FastAPI(lifespan=lifespan)
+errors = [OSError("the database is down")]
+
+async def send_reports():
+    await asyncio.sleep(0.01)
+    if errors:
+        raise errors.pop()
+    print("sending", flush=True)
+    await asyncio.Event().wait()
+"""
+
+
+async def test_full_node_survives_an_error_of_its_singleton(tmp_path, port):
+    require_modules("fastapi", "uvicorn")
+    source = FULL_NODE_IMPORTS + programs("py")[1] + JOB_THAT_FAILS_ONCE
+    (tmp_path / "web.py").write_text(source, encoding="utf-8")
+    command = (sys.executable, "-m", "uvicorn", "web:app", "--port", port)
+
+    async with run_program(*command, cwd=tmp_path, env=environ(BARNACLE_COOKIE="my_cookie")) as web:
+        await web.line("sending")
+        result = await web.end()
+    assert result.err.count("the reports failed") == 1
+    assert "shutdown complete" in result.err

@@ -1,0 +1,406 @@
+"""A starting node waits for its first barnacle, within limits. All nodes are in memory."""
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+import trio.testing
+
+from barnacle_trio import (
+    Atom,
+    DiscoveryError,
+    GlobalName,
+    aio,
+    custom_transport,
+    epmd,
+    merge,
+    open_barnacle,
+    open_pubsub,
+    remote,
+)
+from barnacle_trio.testing import MemoryNetwork
+
+NEW = "a@host"  # It sorts first, so its dials are delayed, and it would win a conflict of names.
+OLD = ["m@host", "n@host", "o@host"]
+DEAD = "dead@host"
+NAME = Atom("reports")
+KINDS = {"member": {"member": True}, "guest": {}, "hidden": {"hidden": True}}
+
+
+@remote
+async def reload() -> bool:
+    return True
+
+
+def slow(names, seconds=0.3):
+    async def strategy(_local):
+        await trio.sleep(seconds)
+        return names
+
+    return strategy
+
+
+async def hang(_local):
+    await trio.sleep_forever()
+
+
+async def is_free(node):
+    async with node.lock("migrate", wait=False) as held:
+        return held
+
+
+async def seconds_for(function, *args):
+    start = trio.current_time()
+    await function(*args)
+    return round(trio.current_time() - start, 3)
+
+
+def unread(messages):
+    return [messages.receive_nowait() for _ in range(messages.statistics().current_buffer_used)]
+
+
+@pytest.fixture
+async def old(network, nursery):
+    """Three members that have been connected for a while."""
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(network.open_node(n, member=True)) for n in OLD]
+        for node in nodes:
+            await stack.enter_async_context(open_barnacle(epmd(OLD), node))
+            await nursery.start(node.serve, reload)
+        await trio.sleep(5)
+        yield nodes
+
+
+@pytest.fixture(params=KINDS)
+def open_new(request, network):
+    @asynccontextmanager
+    async def open_new():
+        async with (
+            network.open_node(NEW, **KINDS[request.param]) as node,
+            open_barnacle(slow(OLD), node),
+        ):
+            yield node
+
+    return open_new
+
+
+@pytest.fixture
+async def new(network):
+    """A member without a barnacle. Its dials of `DEAD` get no response."""
+    async with network.open_node(NEW, member=True) as node, network.open_node(DEAD):
+        network.cut(NEW, DEAD)
+        yield node
+
+
+# -- The first statement ---------------------------------------------------------------------------
+
+
+async def test_lock_of_another_node_is_respected(autojump_clock, old, open_new):
+    async with old[1].lock("migrate"), open_new() as node:
+        assert not await is_free(node)
+
+
+async def test_all_workers_are_listed(autojump_clock, old, open_new):
+    async with open_new() as node:
+        assert await node.workers(reload) == OLD
+
+
+async def test_groups_of_peers_are_listed(autojump_clock, old, open_new):
+    async with old[0].open_mailbox() as mailbox:
+        mailbox.join_group("scope", NAME)
+        async with open_new() as node:
+            assert await node.group_names("scope") == [NAME]
+
+
+@pytest.mark.parametrize("operation", ["whereis", "register", "unregister", "monitor"])
+async def test_names_of_the_cluster_are_known(autojump_clock, old, open_new, operation):
+    async with old[0].open_mailbox() as owner:
+        await old[0].register_name(NAME, owner)
+        async with open_new() as node, node.open_mailbox() as mailbox:
+            match operation:
+                case "whereis":
+                    assert await node.whereis_name(NAME) == owner.pid
+                case "register":
+                    assert not await node.register_name(NAME, mailbox)
+                case "unregister":
+                    await node.unregister_name(NAME)
+                    assert await old[0].whereis_name(NAME) is None
+                case "monitor":
+                    mailbox.monitor(GlobalName(NAME))
+                    await trio.sleep(5)
+                    assert len(mailbox) == 0
+
+
+async def test_waiting_messages_keep_their_order(autojump_clock, old, open_new, nursery):
+    async with old[0].open_mailbox() as owner:
+        await old[0].register_name(NAME, owner)
+        async with open_new() as node:
+            for number in range(20):
+                nursery.start_soon(node.send, GlobalName(NAME), number)
+                await trio.sleep(0.01)
+            assert [await owner.receive() for _ in range(20)] == [*range(20)]
+
+
+async def test_broadcasts_keep_their_order(autojump_clock, old, open_new, nursery):
+    async with (
+        open_pubsub(old[0], "App") as theirs,
+        theirs.subscribe("t") as messages,
+        open_new() as node,
+        open_pubsub(node, "App") as pubsub,
+    ):
+        for number in range(60):  # Half of them start while the others leave the queue.
+            nursery.start_soon(pubsub.broadcast, "t", number)
+            await trio.sleep(0.01 if number < 30 else 0)
+            for _ in range(2):
+                await trio.lowlevel.checkpoint()
+        await trio.sleep(1)
+        assert unread(messages) == [*range(60)]
+
+
+async def test_waiting_locks_keep_their_order(autojump_clock, new):
+    async def take(number):
+        async with new.lock("migrate"):
+            order.append(number)
+
+    order = []
+    async with open_barnacle(hang, new), trio.open_nursery() as nursery:
+        for number in range(20):
+            nursery.start_soon(take, number)
+            await trio.sleep(0.01)
+    assert order == [*range(20)]
+
+
+async def test_function_that_a_dialled_peer_calls_waits_too(autojump_clock, old, new, nursery):
+    async def try_lock():
+        return await is_free(new)
+
+    await nursery.start(new.serve, reload.implement(try_lock))
+    async with open_barnacle(epmd([*OLD, DEAD]), new) as barnacle:
+        await barnacle.wait_for_nodes(3)
+        assert await seconds_for(old[0].run, reload.options(node=NEW)) == 2
+
+
+@pytest.mark.parametrize("count", [20, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("share_of_delay", [None, 0.5, 0.99])
+async def test_waiting_operation_hurries_delayed_dials(
+    autojump_clock, network, new, count, share_of_delay
+):
+    async def connect(name):
+        await trio.sleep(0.05)
+        await new.connect(name)
+
+    names = [f"w{number}@host" for number in range(count)]
+    async with AsyncExitStack() as stack:
+        for name in names:
+            await stack.enter_async_context(network.open_node(name))
+        async with open_barnacle(epmd(names), custom_transport(new, connect=connect)):
+            if share_of_delay is not None:
+                await trio.sleep(share_of_delay * count * 0.02)
+                assert not new.nodes.value
+            assert await seconds_for(is_free, new) <= 0.1
+            assert len(new.nodes.value) == count
+
+
+async def test_rolling_replacement_has_one_owner_and_loses_no_broadcast(
+    autojump_clock, network, nursery
+):
+    running = {}
+    owners = {"lock": [], "job": []}
+    sent = []
+
+    async def own(what, name, seconds):
+        owners[what].append(name)
+        try:
+            assert owners[what] == [name]
+            await trio.sleep(seconds)
+        finally:
+            owners[what].remove(name)
+
+    async def migrate(node):
+        async with node.lock("migrate"):
+            await own("lock", node.name, 3)  # The next node starts before this ends.
+
+    async def instance(name):
+        running[name] = trio.Event()
+        first = len(sent)
+        async with (
+            network.open_node(name, member=True) as node,
+            open_barnacle(slow(running), node) as barnacle,
+            open_pubsub(node, "App") as pubsub,
+            pubsub.subscribe("t") as messages,
+            trio.open_nursery() as tasks,
+        ):
+            tasks.start_soon(node.run_singleton, NAME, partial(own, "job", name, 1000))
+            tasks.start_soon(migrate, node)
+            await pubsub.broadcast("t", name)
+            sent.append(name.encode())
+
+            await running[name].wait()
+            assert unread(messages) == sent[first:]
+            await barnacle.drain()
+            tasks.cancel_scope.cancel()
+        del running[name]
+
+    for name in "zyxcba":
+        nursery.start_soon(instance, f"{name}@host")
+        await trio.sleep(1)
+        if len(running) > 3:
+            next(iter(running.values())).set()
+        await trio.sleep(1.5)
+        assert len(owners["job"]) == len(owners["lock"]) == 1
+
+    assert len(sent) == 6
+    for stop in running.values():
+        stop.set()
+    await trio.sleep(20)
+    assert not running
+
+
+def test_asyncio_program_waits_but_its_strategy_does_not():
+    async def main():
+        async def strategy(_local):
+            await asyncio.sleep(0.05)
+            async with node.lock("discovery"):
+                return [holder.name]
+
+        network = MemoryNetwork()
+        async with (
+            network.open_node(OLD[0]) as holder,
+            holder.lock("migrate"),
+            network.open_node(NEW) as node,
+            aio.open_barnacle(aio.in_asyncio(strategy), node),
+        ):
+            assert not await is_free(node)
+
+    asyncio.run(main())
+
+
+# -- The limits of the wait ------------------------------------------------------------------------
+
+
+def failing(error):
+    async def strategy(_local):
+        await trio.sleep(0.5)
+        raise error
+
+    return announcing(strategy)
+
+
+def announcing(strategy):
+    strategy.announces = True
+    return strategy
+
+
+@pytest.mark.parametrize(
+    ("strategy", "seconds"),
+    [
+        (epmd(["refuses@host"]), 0),
+        (slow([DEAD], 1), 3),
+        (slow([DEAD], 9), 10),
+        (hang, 10),
+        (failing(DiscoveryError("down")), 0.5),
+        (failing(ValueError("a bug")), 0.5),
+        (merge(announcing(slow([], 0.5))), 1.5),
+    ],
+    ids=["refused", "silent host", "late round", "hang", "failure", "crash", "replies"],
+)
+async def test_length_of_the_wait(autojump_clock, new, strategy, seconds):
+    async with open_barnacle(strategy, new, discovery_timeout=60):
+        assert await seconds_for(is_free, new) == seconds
+        assert await seconds_for(is_free, new) == 0
+
+
+@pytest.mark.parametrize("action", ["pause", "shutdown", "drain", "drain of the node"])
+async def test_control_ends_the_wait(autojump_clock, new, nursery, action):
+    async def act():
+        await trio.sleep(0.5)
+        await getattr(barnacle, action, new.drain)()
+
+    async with open_barnacle(hang, new) as barnacle:
+        nursery.start_soon(act)
+        assert await seconds_for(new.whereis_name, NAME) == 0.5
+
+
+async def test_closing_the_node_fails_waiting_operations(autojump_clock, network):
+    async def fails(function, *args):
+        with pytest.raises(trio.ClosedResourceError):
+            await function(*args)
+
+    async with trio.open_nursery() as nursery:
+        closing = trio.Event()
+
+        async def run_node(task_status):
+            async with network.open_node(NEW, member=True) as node:
+                task_status.started(node)
+                await closing.wait()
+
+        node = await nursery.start(run_node)
+        async with open_barnacle(hang, node):
+            with trio.fail_after(0.5):
+                async with trio.open_nursery() as waiting:
+                    waiting.start_soon(fails, node.whereis_name, NAME)
+                    waiting.start_soon(fails, node.workers, reload)
+                    await trio.testing.wait_all_tasks_blocked()
+                    closing.set()
+
+
+async def test_node_joins_once_with_all_its_first_barnacles(autojump_clock, new):
+    assert await seconds_for(is_free, new) == 0
+    async with open_barnacle(slow([], 1), new), open_barnacle(slow([], 3), new, name="second"):
+        assert await seconds_for(is_free, new) == 3
+    async with open_barnacle(hang, new):
+        assert await seconds_for(is_free, new) == 0
+        assert await seconds_for(new.workers, reload) == 0
+
+
+async def test_cancelled_operation_does_not_block_the_next(autojump_clock, new):
+    async with open_barnacle(slow([], 3), new):
+        with trio.move_on_after(1):
+            await is_free(new)
+        assert await seconds_for(is_free, new) == 2
+
+
+async def test_brief_operations_share_one_second_and_warn_once(autojump_clock, new, caplog):
+    async with open_barnacle(hang, new), open_pubsub(new, "App") as pubsub:
+        await trio.sleep(2)
+        with trio.move_on_after(0.25):
+            await new.workers(reload)
+        assert [await seconds_for(pubsub.broadcast, "t", 1) for _ in range(3)] == [0.75, 0, 0]
+
+    [warning] = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert "reached no other node" in warning.message
+
+
+async def test_silent_peer_does_not_extend_the_second(autojump_clock, network, new, nursery):
+    async def connect_and_cut():
+        await trio.sleep(0.9)
+        new.subscribe(lambda _change: network.cut(NEW, OLD[0]))
+        await new.connect(OLD[0])
+
+    async with network.open_node(OLD[0]), open_barnacle(hang, new):
+        nursery.start_soon(connect_and_cut)
+        assert await seconds_for(new.workers, reload) == 1
+
+
+async def test_remote_calls_do_not_wait(autojump_clock, old, new):
+    async with open_barnacle(hang, new):
+        assert await seconds_for(new.rpc, OLD[0], "erlang", "nodes") == 0
+        assert await seconds_for(new.run, reload) < 0.5
+
+
+async def test_strategy_and_transport_do_not_wait_for_themselves(autojump_clock, old, new):
+    async def strategy(_local):
+        await new.group_members("pg", NAME)
+        assert await is_free(new)
+        return OLD[:1]
+
+    async def connect(name):
+        await new.whereis_name(NAME)
+        await new.connect(name)
+
+    async with open_barnacle(strategy, custom_transport(new, connect=connect)):
+        assert await seconds_for(is_free, new) == 0
+        assert OLD[0] in new.nodes.value
