@@ -9,7 +9,7 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
-from .outages import describe_cancellations, find_outages, name_nodes, stall
+from .outages import describe_cancellations, describe_counts, find_outages, name_nodes, stall
 from .report import MAX_FUNCTIONS, Activity, Declared, Queue, Report
 
 SCHEMA_VERSION = 1
@@ -131,7 +131,8 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
         "signatures": _signature_problem(signatures),
     }
     row["problems"] = [{"kind": kind, "text": text} for kind, text in problems.items() if text]
-    if note := describe_cancellations(function.activity):
+    counts = None if row["problems"] else describe_counts(function.activity)
+    if note := describe_cancellations(function.activity) or counts:
         row["note"] = note
     return {key: round(value, 6) if type(value) is float else value for key, value in row.items()}
 

@@ -109,10 +109,37 @@ def describe_cancellations(activity: Mapping[str, Activity]) -> str | None:
     return f"{text}, and none has succeeded there: {_where(nodes[0], activity[nodes[0]])}"
 
 
+def describe_counts(activity: Mapping[str, Activity]) -> str | None:
+    """State how many calls have gone wrong, and where, without judging whether that is normal."""
+    errors = sum(worker.errors for worker in activity.values())
+    timeouts = sum(worker.timeouts for worker in activity.values())
+    if not errors and not timeouts:
+        return None
+
+    waiting = timeouts - sum(worker.own_timeouts for worker in activity.values())
+    calls = waiting + sum(worker.calls for worker in activity.values())
+    parts = [f"{errors + timeouts} of {calls} calls {_verb(errors, timeouts)} in the last minute"]
+    if waiting:
+        parts.append(f"{waiting} of them never reached a worker")
+
+    wrong = {node: worker.errors + worker.own_timeouts for node, worker in activity.items()}
+    node = max(sorted(wrong), key=wrong.__getitem__)
+    if wrong[node]:
+        parts.append(f"{node} had the most, {wrong[node]} of its {activity[node].calls}")
+
+    slowest = max(activity.values(), key=lambda worker: worker.own_timeouts)
+    if slowest.own_timeouts and slowest.timeout_location:
+        parts.append(f"at a timeout, a call was in {slowest.timeout_location}")
+    return "; ".join(parts)
+
+
+def _verb(errors: int, timeouts: int) -> str:
+    return "failed or timed out" if errors and timeouts else "failed" if errors else "timed out"
+
+
 def _problem(errors: int, timeouts: int, calls: int, nodes: str, ending: str) -> dict[str, str]:
-    verb = "failed or timed out" if errors and timeouts else "failed" if errors else "timed out"
-    text = f"{errors + timeouts} of {calls} calls on {nodes} have {verb} in the last minute{ending}"
-    return {"errors" if errors >= timeouts else "timeouts": text}
+    text = f"{errors + timeouts} of {calls} calls on {nodes} have {_verb(errors, timeouts)}"
+    return {"errors" if errors >= timeouts else "timeouts": f"{text} in the last minute{ending}"}
 
 
 def _has_success(activity: Mapping[str, Activity]) -> bool:

@@ -107,6 +107,9 @@ class RunningTurn:
         self._submission = executor.submit_serial(specs, self._on_done)
         self._submission.on_wait = self._on_wait
 
+    def running_call(self) -> RunningCall | None:
+        return self._calls[self._completed] if self._completed < len(self._calls) else None
+
     def location(self) -> str:
         """Return the line of user code that the running job is executing, for log messages."""
         return self._calls[self._completed].location() or "an unknown line"

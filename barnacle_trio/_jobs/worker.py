@@ -62,8 +62,8 @@ class WorkerObserver(Protocol):
     def worker_started(self, worker: JobWorker) -> None:
         """Called when the worker starts, and with the new instance after each restart."""
 
-    def job_cancelled(self, *, is_timeout: bool, is_running: bool) -> None:
-        """Count a job that was cancelled here. It is a timeout if its deadline has passed."""
+    def job_cancelled(self, call: RunningCall | None, *, is_timeout: bool) -> None:
+        """Count a job that was cancelled here, or timed out. ``call`` runs it, or is None."""
 
     def job_ended(self, call: RunningCall, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
         """Count a job that has run. The jobs of a batch share their ``call``."""
@@ -369,12 +369,12 @@ class JobWorker:
     def _record_cancellation(self, request: JobRequest) -> None:
         now = trio.current_time()
         is_timeout = request.deadline is not None and request.deadline <= now
-        is_running = request.turn in self._turns
+        call = self._turns[request.turn].running_call() if request.turn in self._turns else None
         if self._options.observer is not None:
-            self._options.observer.job_cancelled(is_timeout=is_timeout, is_running=is_running)
+            self._options.observer.job_cancelled(call, is_timeout=is_timeout)
 
         # Without a stated deadline, any cancellation may be a timeout.
-        if is_running and (is_timeout or request.deadline is None):
+        if request.turn in self._turns and (is_timeout or request.deadline is None):
             self._scheduler.record_timeout(now)
 
     def _state(self) -> dict[Atom, int]:

@@ -203,21 +203,24 @@ class ServedFunction:
     def worker_started(self, worker: JobWorker) -> None:
         self.worker = worker
 
-    def job_cancelled(self, *, is_timeout: bool, is_running: bool) -> None:
+    def job_cancelled(self, call: RunningCall | None, *, is_timeout: bool) -> None:
         now = trio.current_time()
         self._cancelled.add(now, 1)
+        has_timeouts = self._timeouts.recent(now) > 0
         if is_timeout:
             self._timeouts.add(now, 1)
-        elif is_running and not self.is_stream:  # A reader may leave a stream at any time.
+        elif call is not None and not self.is_stream:  # A reader may leave a stream at any time.
             self._interrupted.add(now, 1)
         else:
             return
 
         # The call will be gone when the table is made. Stacks are costly, so this takes samples.
-        if now >= self._next_location_check and self.worker is not None:
+        # A timeout takes precedence over other cancellations.
+        is_due = now >= self._next_location_check if is_timeout == has_timeouts else is_timeout
+        if is_due and self.worker is not None:
             self._next_location_check = now + STEP_SECONDS
-            oldest = next((call for call in self._running if call.name == self.worker.name), None)
-            self._timeout_location = (oldest and oldest.location()) or self._timeout_location
+            call = call or next((c for c in self._running if c.name == self.worker.name), None)
+            self._timeout_location = (call and call.location()) or self._timeout_location
 
     def timeouts_reported(self, count: int) -> None:
         self._waiting_timeouts.add(trio.current_time(), count)

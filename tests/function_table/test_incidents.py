@@ -651,6 +651,75 @@ async def test_note_shows_where_cancelled_calls_hang(autojump_clock, diagnose, c
         assert render_table(table)[-1] == note
 
 
+async def one_worker_fails_some_calls(cluster):
+    await cluster.call(1, 0, "unlisted", node=ONE)
+    await cluster.call(3, 0, "unlisted", node=TWO)
+    for node in (ONE, TWO):
+        await cluster.call(5, 0.1, node=node)
+
+
+async def calls_fail_on_one_worker_and_hang_on_the_other(cluster):
+    await cluster.call(2, 0, "unlisted", node=ONE)
+    await cluster.call(1, FOREVER, node=TWO, timeout=1)
+
+
+async def streams_stall_after_first_item(cluster):
+    await cluster.call(12, FOREVER, function=greeting, node=TWO, timeout=1)
+
+
+async def few_calls_are_shed(cluster):
+    await cluster.call(4, 5, every=0.1)
+    await cluster.call(3, 0.1, start_timeout=1, every=0.1)
+    await trio.sleep(5)
+
+
+async def call_fails_beside_cancellations(cluster):
+    await calls_hang_in_cancel_scope(cluster)
+    await cluster.call(1, 0, "unlisted", node=TWO)
+
+
+MINUTE = "in the last minute"
+NOTES = {
+    one_worker_fails_some_calls: f"4 of 14 calls failed {MINUTE}; {TWO} had the most, 3 of its 8",
+    calls_fail_on_one_worker_and_hang_on_the_other: (
+        f"3 of 3 calls failed or timed out {MINUTE}; {ONE} had the most, 2 of its 2; .* {LINE}"
+    ),
+    streams_stall_after_first_item: f"12 of 12 calls timed out {MINUTE}; {TWO} .* {LINE}",
+    few_calls_are_shed: f"3 of 7 calls timed out {MINUTE}; 3 of them never reached a worker",
+    call_fails_beside_cancellations: "10 calls were cancelled .*",
+    all_workers_fail: "",  # It has a mark instead.
+    idle_after_outage: "",
+    listed_exceptions: "",
+}
+
+
+@pytest.mark.parametrize("case", NOTES)
+async def test_note_counts_calls_that_went_wrong(autojump_clock, case):
+    async with open_incident() as cluster:
+        await case(cluster)
+        await trio.sleep(1)
+        table = await runtime_of(cluster.caller).function_survey.table()
+
+    note = "".join(row.get("note", "") for row in table["functions"])
+    assert re.fullmatch(NOTES[case], note), note
+
+
+async def test_note_has_line_of_the_call_that_timed_out(autojump_clock):
+    @remote
+    async def poll(hangs: bool) -> None:
+        await (work if hangs else trio.sleep)(FOREVER)
+
+    async with open_cluster(poll) as (caller, worker), trio.open_nursery() as nursery:
+        call = partial(Cluster(caller, [worker], nursery).call, function=poll)
+        await call(1, False)  # The oldest call is elsewhere, and so are the cancelled ones.
+        await call(1, False, cancel_after=0.5)
+        await call(1, True, timeout=1)
+        await call(7, False, cancel_after=0.5)
+        [row] = (await runtime_of(caller).function_survey.table())["functions"]
+        nursery.cancel_scope.cancel()
+    assert re.search(LINE, row["note"]), row["note"]
+
+
 # -- Real processes -------------------------------------------------------------------------------
 
 WORKER = """

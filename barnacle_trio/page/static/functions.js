@@ -60,5 +60,5 @@ export function drawFunctions({functions}) {
   const notes = [...functions.notes];
   if (!matching.length) notes.unshift("No function matches the filter.");
   if (matching.length > MAX_ROWS) notes.unshift(`Use the filter to find ${plural(matching.length - MAX_ROWS, "more function")}.`);
-  setText($("function-notes"), notes.join(" "));
+  setText($("function-notes"), notes.join("\n"));
 }
