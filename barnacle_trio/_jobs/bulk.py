@@ -183,7 +183,7 @@ class Feeder:
         if self._blocked_seconds > BLOCKING_WARNING_SECONDS and not was_logged:
             logger.warning(
                 "the iterable of %s (%s) blocked the event loop for %.1f s: pass an async "
-                "iterable, which can wait in trio.to_thread.run_sync",
+                "iterable, which can wait in trio.to_thread.run_sync or asyncio.to_thread",
                 self.method,
                 getattr(arguments, "__qualname__", type(arguments).__qualname__),
                 self._blocked_seconds,

@@ -14,13 +14,16 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FrameType
+from inspect import CO_COROUTINE
+from itertools import takewhile
+from traceback import StackSummary
+from types import CodeType, FrameType
 from typing import NamedTuple
 
 from barnacle_trio._names import NodeName
 from barnacle_trio._platform.processes import after_fork_in_child
 from barnacle_trio._platform.sockets import send_from_thread
-from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, package_of
+from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, describe_line, package_of, thread_frames
 from barnacle_trio.distribution._connections.peers import PeerTable
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -33,7 +36,7 @@ MAX_KEEPALIVE_TIME = 60.0
 SUSPENDED_THRESHOLD = 5.0
 # Seconds between two checks by the watchdog thread.
 CHECK_INTERVAL = 0.5
-MAX_LOGGED_FRAMES = 4
+MAX_INNER_FRAMES = 3
 
 
 class LoopStall(NamedTuple):
@@ -55,6 +58,10 @@ class LoopMonitor:
         self._thread = threading.get_ident()
         self._last_pass = time.monotonic()
         self._location: str | None = None
+        # The lines that run the loop, such as a call of `trio.run`, are always on the stack.
+        stack = thread_frames(sys._getframe())
+        outside = takewhile(lambda frame: not frame.f_code.co_flags & CO_COROUTINE, stack)
+        self._loop_lines = {(frame.f_code, frame.f_lineno) for frame in outside}
 
     def record_pass(self) -> LoopStall | None:
         """Record that the loop is running, and return the stall that has just ended, if any."""
@@ -84,11 +91,11 @@ class LoopMonitor:
                     connection.writer.tick_from_thread(send)
 
         if self._location is None:
-            self._location = _describe_stack(sys._current_frames().get(self._thread))
+            self._location = _describe_stack(self._thread, self._loop_lines)
             logger.warning(
                 "[%s] the event loop is blocked by %s, so no other task can run. Move slow work to "
                 "a thread: a node runs sync handlers in threads, and elsewhere you can use "
-                "trio.to_thread.run_sync",
+                "trio.to_thread.run_sync, or asyncio.to_thread on asyncio",
                 self._node,
                 self._location,
             )
@@ -133,14 +140,18 @@ def _reset_after_fork() -> None:
 after_fork_in_child(_reset_after_fork)
 
 
-def _describe_stack(frame: FrameType | None) -> str:
+def _describe_stack(thread: int, loop_lines: set[tuple[CodeType, int]]) -> str:
     """Describe the user functions on a thread's stack, innermost first."""
-    frames: list[str] = []
-    while frame is not None:
-        code = frame.f_code
-        if package_of(frame) not in FRAMEWORK_PACKAGES:
-            frames.append(f"{code.co_qualname} ({code.co_filename}:{frame.f_lineno})")
-        elif frames:
-            break  # The remaining frames belong to the event loop.
-        frame = frame.f_back
-    return ", called by ".join(frames[:MAX_LOGGED_FRAMES]) or "a library"
+    frames: list[tuple[FrameType, int]] = []
+    for frame in reversed(thread_frames(sys._current_frames().get(thread))):
+        if package_of(frame) in FRAMEWORK_PACKAGES or (frame.f_code, frame.f_lineno) in loop_lines:
+            if frames:
+                break  # The remaining frames belong to the event loop.
+        elif package_of(frame) not in ("importlib", "selectors"):  # asyncio idles in a selector.
+            frames.append((frame, frame.f_lineno))
+
+    inner, outer = frames[:MAX_INNER_FRAMES], frames[MAX_INNER_FRAMES:]
+    lines = [f"{f.f_code.co_qualname} ({f.f_code.co_filename}:{line})" for f, line in inner]
+    if own_line := describe_line(StackSummary.extract(reversed(outer), lookup_lines=False)):
+        lines.append(own_line)  # It may be far from the inner frames, if they are a library's.
+    return ", called by ".join(lines) or "a library or a lack of CPU time"

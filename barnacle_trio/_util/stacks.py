@@ -57,7 +57,7 @@ def describe_line(stack: StackSummary) -> str | None:
     if not stack:
         return None
 
-    libraries = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+    libraries = ("<frozen ", *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
     own_frames = (frame for frame in reversed(stack) if not frame.filename.startswith(libraries))
     frame = next(own_frames, stack[0])
     return f"{frame.name} ({frame.filename}:{frame.lineno})"

@@ -1,5 +1,9 @@
 """Checks that a node with a blocked event loop stays connected, and logs the blocking code."""
 
+import asyncio
+import copy
+import importlib
+import sys
 import threading
 import time
 from contextlib import asynccontextmanager
@@ -122,3 +126,48 @@ async def test_keepalive_is_time_limited(monkeypatch):
     async with open_both() as (node, other):
         with pytest.raises(ProcessDown, match="noconnection"):
             await node.call(("work", other.name), 7)
+
+
+def report_stall(monitor):
+    monitor.check(time.monotonic() + 10)
+
+
+async def test_user_function_is_named_behind_library_frames(caplog):
+    monitor = watchdog.LoopMonitor("a@h", [])
+
+    class Model:
+        def __deepcopy__(self, _memo):
+            report_stall(monitor)
+
+    def load_model():
+        copy.deepcopy([[[Model()]]])
+
+    load_model()
+    assert "called by load_model (" in caplog.text
+    assert "asyncio.to_thread" in caplog.text
+
+
+async def test_importing_function_is_named(caplog, tmp_path, monkeypatch):
+    (tmp_path / "heavy.py").write_text("import sys\nsys.stall()")
+    monkeypatch.syspath_prepend(tmp_path)
+    stall = partial(report_stall, watchdog.LoopMonitor("a@h", []))
+    monkeypatch.setattr(sys, "stall", stall, raising=False)
+    importlib.import_module("heavy")
+    del sys.modules["heavy"]
+    assert "heavy.py:2), called by test_importing_function_is_named (" in caplog.text
+
+
+@pytest.mark.parametrize("loop", ["trio", "asyncio"])
+def test_line_that_runs_the_loop_is_not_blamed(caplog, loop):
+    async def main(to_thread):
+        monitor = watchdog.LoopMonitor("a@h", [])
+        for _ in range(100):  # The thread may look before the loop is idle.
+            await to_thread(lambda: (time.sleep(0.01), report_stall(monitor)))
+            if "lack of CPU" in monitor.record_pass().location:
+                return
+
+    if loop == "trio":
+        trio.run(main, trio.to_thread.run_sync)
+    else:
+        asyncio.run(main(asyncio.to_thread))
+    assert "blocked by a library or a lack of CPU time" in caplog.messages[-1]
