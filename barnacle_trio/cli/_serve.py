@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import faulthandler
 import io
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -95,6 +97,9 @@ def serve(
 
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # for `print` in a service or a container
+    if not faulthandler.is_enabled():  # Without it, a crash in C code leaves nothing in the log.
+        with suppress(AttributeError, RuntimeError, ValueError):  # stderr has no descriptor
+            faulthandler.enable()
     sys.path.insert(0, str(settings.directory))
 
     with limiting_exit_after_error():

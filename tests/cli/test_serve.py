@@ -675,6 +675,21 @@ async def test_rolling_restart_loses_no_call():
             nursery.cancel_scope.cancel()
 
 
+@needs_posix("SIGSEGV")
+async def test_crash_in_c_code_logs_the_stack(write_modules, tmp_path):
+    write_modules(
+        codec="""
+        import ctypes, resource
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        def decode(): ctypes.string_at(0)
+        decode()
+        """
+    )
+    env = environ(PYTHONFAULTHANDLER="", PYTHONDEVMODE="")  # `running` would pass `-X dev`.
+    async with run_program(*command("serve", "codec"), cwd=tmp_path, env=env) as worker:
+        assert "in decode" in (await worker.end(None)).err
+
+
 def as_process_1(*arguments, **options):
     require_hosts()
     namespace = ("unshare", "--pid", "--kill-child")
