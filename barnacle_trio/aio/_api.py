@@ -8,10 +8,9 @@ from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
 import barnacle_trio
-from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from ._context import ContextManagerProxy
 from ._guest import open_guest
-from ._objects import bind_unwrapped, call_in_trio, wrap
+from ._objects import bind_unwrapped, call_in_trio, call_with_advice, wrap
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -26,17 +25,7 @@ async def run(function: Callable[..., Awaitable[_T]], *args: Any, **options: Any
       Exception: whatever the function raises.
     """
     async with open_guest() as guest:
-        return await call_in_trio(guest, partial(_call_with_advice, function), args, options)
-
-
-async def _call_with_advice(
-    function: Callable[..., Awaitable[_T]], /, *args: Any, **options: Any
-) -> _T:
-    try:
-        return await function(*args, **options)
-    except Exception as error:
-        add_asyncio_advice(error)
-        raise
+        return await call_in_trio(guest, partial(call_with_advice, function), args, options)
 
 
 def _for_asyncio(

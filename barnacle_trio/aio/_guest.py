@@ -95,8 +95,9 @@ class GuestRun:
         if not is_same_thread or (is_async and asyncio.get_running_loop() is not self.loop):
             raise RuntimeError(
                 "this object belongs to another asyncio loop, so the call was not made. In a "
-                "plain function that the node serves, use blocking.current_client(). From another "
-                "thread, use asyncio.run_coroutine_threadsafe(..., loop).result() with that loop"
+                "plain function that the node serves, use blocking.current_client(). Elsewhere, "
+                "make the call in an `async def` function, such as an async endpoint. Another "
+                "thread can run that with asyncio.run_coroutine_threadsafe(..., loop).result()"
             )
 
     def start(

@@ -56,6 +56,8 @@ async def test_node_barnacle_and_mailbox():
                     await asyncio.to_thread(asyncio.run, events.receive())
                 assert (await events.receive()).node == worker.name
             assert node.status().headline.level == "whole"
+            with pytest.raises(RuntimeError, match="async def"):
+                await asyncio.to_thread(lambda: node.status().headline)
         with pytest.raises(ProcessDown):
             await node.call(("nobody", worker.name), 1)
 

@@ -59,6 +59,19 @@ async def test_jobs_streams_and_strategies_name_the_wrapper():
 
 
 @in_loop
+async def test_singleton_names_the_wrapper():
+    async def job():
+        await asyncio.sleep(0.001)
+        asyncio.Lock().release()
+
+    async with open_memory_nodes(A, member=True) as (node,):
+        with pytest.raises(TypeError, match=ADVICE):
+            await node.run_singleton("job", job)
+        with pytest.raises(RuntimeError, match=r"^Lock is not acquired"):
+            await node.run_singleton("job", aio.in_asyncio(job))
+
+
+@in_loop
 async def test_object_bound_to_asyncio_names_the_wrapper():
     """An `httpx.AsyncClient` has such a lock once asyncio code has used it."""
     lock = anyio.Lock()
