@@ -260,9 +260,10 @@ def intended_name(typed: str, names: Iterable[str]) -> str | None:
     """Return the name that differs from ``typed`` only in case, ``-`` and ``_``, or None."""
 
     def letters(name: str) -> str:
-        prefix = "_" if name.startswith("_") else ""  # ``_id`` is another name than ``id``.
-        return prefix + name.replace("-", "").replace("_", "").lower()
+        return name.replace("-", "").replace("_", "").lower()
 
+    if typed.startswith("_"):  # Exported data often has an ``_id``, which is no typo for ``id``.
+        names = (name for name in names if name.startswith("_"))
     wanted = letters(typed)
     return next((name for name in names if letters(name) == wanted), None)
 

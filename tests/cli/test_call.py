@@ -216,6 +216,15 @@ def test_other_unknown_fields_are_ignored(text, annotation, expected):
     assert receive(send(text), annotation) == ([expected], {})
 
 
+def test_missing_leading_underscore_is_refused():
+    @dataclass
+    class Options:
+        _dry_run: bool = False
+
+    with pytest.raises(ConversionError, match=r"write _dry_run$"):
+        receive(send('{"dry_run": true}'), Options)
+
+
 def test_programs_may_send_any_unknown_field():
     request = send('{"dryrun": true}')
     del request[TYPED]
