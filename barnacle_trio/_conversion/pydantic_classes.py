@@ -52,9 +52,9 @@ def require_usable(model: Any) -> None:
         )
 
 
-def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, str]:
-    """Map each pydantic field's name to its keyword in the constructor, which may be an alias."""
-    names = {name: name for name in fields}
+def input_builder(fields: Mapping[str, Any], config: Mapping[str, Any]) -> Callable[..., Any]:
+    """Return a function that moves the values of pydantic fields to where their aliases point."""
+    paths: dict[str, list[Any]] = {name: [name] for name in fields}
     accepts_names = config.get("validate_by_name") or config.get("populate_by_name")
     if config.get("validate_by_alias") is not False and not accepts_names:
         generator = config.get("alias_generator")
@@ -63,9 +63,21 @@ def input_names(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[st
             # Before 2.12, the fields of a dataclass lack their generated aliases.
             if generator and (given is None or field.alias_priority == 1):
                 given = _generate_alias(generator, name)
-            aliases = getattr(given, "choices", [given])
-            names[name] = next((alias for alias in aliases if isinstance(alias, str)), name)
-    return names
+            aliases = getattr(given, "choices", [given or name])
+            alias = next((alias for alias in aliases if isinstance(alias, str)), aliases[0])
+            paths[name] = getattr(alias, "path", [alias])
+
+    def build(values: dict[str, Any]) -> dict[str, Any]:
+        inputs: dict[str, Any] = {}
+        # Long paths come first, so that one that leads into another field never modifies its value.
+        for name in sorted(values, key=lambda name: -len(paths[name])):
+            parent = inputs
+            for key in paths[name][:-1]:
+                parent = parent.setdefault(key, {})
+            parent[paths[name][-1]] = values[name]
+        return inputs
+
+    return dict if all(path == [name] for name, path in paths.items()) else build
 
 
 def _generate_alias(generator: Any, name: str) -> Any:
@@ -89,11 +101,11 @@ def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:
 
     # SQLModel has its own `model_validate`, which knows only aliases. It reads relationships as
     # attributes of its input, so for one named `items` it would find the method of a dict.
-    names = input_names(model.model_fields, model.model_config)
+    build_inputs = input_builder(model.model_fields, model.model_config)
     has_clash = any(hasattr(dict, name) for name in model.__sqlmodel_relationships__)
 
     def create(values: dict[str, Any]) -> Any:
-        inputs = {names[name]: value for name, value in values.items()}
+        inputs = build_inputs(values)
         return model.model_validate(SimpleNamespace(**inputs) if has_clash else inputs)
 
     return create

@@ -110,17 +110,18 @@ def _inspect_dataclass(annotation: Any) -> RecordClass:
 
     if is_pydantic:
         config = getattr(cls, "__pydantic_config__", {})
-        aliases = pydantic_classes.input_names(cls.__pydantic_fields__, config)
-        parameters = {name: aliases[name] for name in parameters}
+        build_inputs = pydantic_classes.input_builder(cls.__pydantic_fields__, config)
+        create = _constructor(lambda **values: cls(**build_inputs(values)), fields, parameters)
     else:
         _check_parameters(cls, parameters)
+        create = _constructor(cls, fields, parameters)
     is_custom = _has_custom_assignment(cls, fields)
     takes_args = not is_pydantic and not is_custom and _takes_in_order(cls, fields)
     return RecordClass(
         cls.__name__,
         {cls},
         fields,
-        _constructor(cls, fields, parameters),
+        create,
         may_change_fields=hasattr(cls, "__post_init__") or is_custom,
         checks_constraints=is_pydantic,
         create_from_args=cls if takes_args else None,
@@ -203,7 +204,7 @@ def _check_parameters(cls: type, parameters: dict[str, str]) -> None:
         ) from None
 
 
-def _constructor(cls: type, fields: list[Field], parameters: dict[str, str]) -> _Create:
+def _constructor(cls: Any, fields: list[Field], parameters: dict[str, str]) -> _Create:
     """Return a function that creates an instance of ``cls`` from a dict of field values.
 
     ``parameters`` maps field names to the constructor's parameter names. Fields that it lacks are

@@ -373,6 +373,29 @@ def test_overridden_alias_with_fake_fields_of_pydantic_2_11():
     assert_arrives(Row(firstName="Ann"), Row)
 
 
+def test_pydantic_dataclass_with_alias_paths():
+    path = pydantic.AliasPath
+
+    @pydantic.dataclasses.dataclass
+    class Query:
+        size: int = pydantic.Field(10, validation_alias=path("page", "size"))
+        first: int = pydantic.Field(0, validation_alias=path("page", "ids", 0))
+        last: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices(path("ids", -1)))
+
+    assert from_term(atom_map(size=50), Query) == Query(page={"size": 50})
+    assert_arrives(Query(page={"size": 50, "ids": [1, 2]}, ids=[3, 4]), Query)
+
+
+def test_alias_path_into_another_field():
+    @pydantic.dataclasses.dataclass
+    class Query:
+        page: dict[str, int]
+        size: int = pydantic.Field(10, validation_alias=pydantic.AliasPath("page", "size"))
+
+    assert_arrives(Query(page={"size": 50, "number": 2}), Query)
+    assert_arrives(Query(page={}), Query)
+
+
 def test_pydantic_dataclass_that_accepts_no_aliases():
     config = {"alias_generator": to_camel, "validate_by_alias": False}
 
