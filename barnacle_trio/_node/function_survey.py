@@ -67,7 +67,7 @@ class FunctionSurvey:
         self._call = call
         self._max_bytes = max_bytes
 
-        # Whether all peers were asked for the last table, and none of them responded in time.
+        # Whether all peers, if any were left, were asked for the last table, and none responded.
         self.is_unanswered = False
         self._lock = trio.Lock()
         self._table: dict[str, Any] = {}
@@ -119,7 +119,7 @@ class FunctionSurvey:
         peers = [conn for conn in self._view.connections() if not conn.capabilities.is_foreign]
         peers.sort(key=lambda conn: conn.hidden)
         asked = [conn.peer.name for conn in peers if not conn.capabilities.is_beam]
-        self.is_unanswered = len(asked) == len(peers) > 0  # Until the first response.
+        self.is_unanswered = len(asked) == len(peers) > 0 or not any(self._view.connections())
         reports, silent = await self._request_reports(asked)
         self._known = {report.digest: report.declared for report in reports.values()}
 
@@ -142,7 +142,8 @@ class FunctionSurvey:
             for peer in pending:
                 with trio.move_on_after(REQUEST_TIMEOUT) as scope:
                     report = await self._request_report(peer, MAX_SURVEY_ROWS // len(peers))
-                    self.is_unanswered = False
+                    if report or any(conn.peer.name == peer for conn in self._view.connections()):
+                        self.is_unanswered = False  # A refusal is a response, unlike a crash.
                     if report is not None:
                         reports[peer] = report
                         self._known[report.digest] = report.declared

@@ -347,6 +347,19 @@ async def test_frozen_worker_is_known_from_groups(autojump_clock, network):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("is_asked", [False, True])
+async def test_lost_worker_has_not_responded(autojump_clock, network, is_asked):
+    async with network.open_node(CALLER) as caller, network.open_node(ONE):
+        await caller.connect(ONE)
+        await trio.sleep(1)
+        network.cut(CALLER, ONE)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(table_of, caller)
+            await trio.sleep(1.1 if is_asked else 0)
+            await caller.disconnect(ONE)
+        assert runtime_of(caller).function_survey.is_unanswered
+
+
 async def test_worker_can_refuse_to_report():
     async with (
         open_node(unique("private"), cookie=COOKIE, answer_status=False) as worker,
