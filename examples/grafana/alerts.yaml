@@ -90,9 +90,11 @@ groups:
 
       - alert: BarnacleCallsWaiting
         # Workers report the first condition for callers that have no metrics, such as scripts. The
-        # age of the oldest call starts again whenever a caller times out and retries.
+        # age of the oldest call starts again whenever a caller times out and retries. If scrapes are
+        # over a minute apart, the window is empty at times, and the last value stands in.
         expr: >-
-          max by (job, function) (max_over_time(barnacle_function_longest_wait_seconds[1m])) > 3
+          max by (job, function) (max_over_time(barnacle_function_longest_wait_seconds[1m])
+          or barnacle_function_longest_wait_seconds) > 3
           or histogram_quantile(0.95,
           sum by (job, function, le) (rate(barnacle_function_wait_time_seconds_bucket[2m]))) > 5
         for: 3m

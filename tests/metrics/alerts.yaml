@@ -264,6 +264,20 @@ tests:
               summary: Calls of embed wait 7s for a slot
               description: "Its calls hang, or it needs more workers or slots. To see which, run: barnacle functions"
 
+  - name: calls wait, and scrapes are two minutes apart
+    interval: 2m
+    input_series:
+      - {series: 'barnacle_function_longest_wait_seconds{function="embed",instance="a",job="x"}', values: "7x5"}
+      - {series: 'barnacle_function_longest_wait_seconds{function="greet",instance="a",job="x"}', values: "0 7 0x3"}
+    alert_rule_test:
+      - alertname: BarnacleCallsWaiting
+        eval_time: 5m30s
+        exp_alerts:
+          - exp_labels: {severity: warning, function: embed, job: x}
+            exp_annotations:
+              summary: Calls of embed wait 7s for a slot
+              description: "Its calls hang, or it needs more workers or slots. To see which, run: barnacle functions"
+
   - name: after a minute, all calls fail on both workers
     interval: 15s
     input_series:
