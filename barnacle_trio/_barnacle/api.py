@@ -103,7 +103,7 @@ def open_barnacle(
         cannot disconnect a single node.
       prune_after: a node is disconnected once discovery has omitted it for this many seconds, and
         from at least two complete results. A lost node that is no longer listed is still dialled
-        for this many seconds.
+        for this many seconds, counted from when discovery first omitted it.
       max_prune: the fraction (0 to 1) of the nodes that may be pruned within ``prune_after``. The
         resulting number of nodes is rounded down, but is at least one. With 0, no node is pruned.
       discovery_timeout: the timeout in seconds for each call of the strategy.
@@ -153,14 +153,13 @@ def _validate(
     return BarnacleConfig(strategy, transport, local, validated)
 
 
-def _check_option_names(function: str, options: Iterable[str]) -> None:
+def _check_option_names(function: str, options: Iterable[str], listed: Iterable[str]) -> None:
     """Raise `TypeError` for an unknown keyword, as Python would without ``**options``."""
-    known = BarnacleOptions.__annotations__
     for option in options:
-        if option not in known:
+        if option not in BarnacleOptions.__annotations__:
             raise TypeError(
-                f"{function}() got an unexpected keyword argument {option!r}: the options of a "
-                f"barnacle are {', '.join(sorted(known))}"
+                f"{function}() got an unexpected keyword argument {option!r}: its options are "
+                f"{', '.join(sorted(listed))}"
             )
 
 
@@ -204,7 +203,7 @@ async def serve_barnacle(
       ConfigurationError: an option, the strategy or the transport is invalid.
       BarnacleCrashed: there were more crashes than ``restart_policy`` allows.
     """
-    _check_option_names("serve_barnacle", options)
+    _check_option_names("serve_barnacle", options, ["name", *BarnacleOptions.__annotations__])
     barnacle = Barnacle(_validate(strategy, transport, name=name, **options))
     await barnacle.run(lambda: task_status.started(barnacle))
 
@@ -232,7 +231,7 @@ async def run_once(
         raise ConfigurationError(
             f"run_once() has no option {min(unsupported)}=: remove it, or use open_barnacle"
         )
-    _check_option_names("run_once", options)
+    _check_option_names("run_once", options, ["prune", *OnceOptions.__annotations__])
     for option in ("listener", "registered_name"):
         if options.get(option) is not None:
             logger.warning("run_once() ignores %s=: remove it, or use open_barnacle", option)
@@ -275,12 +274,14 @@ def barnacle_child(
       restart: by default the barnacle is restarted after a crash, but not after
         `Barnacle.shutdown`.
       options: see `open_barnacle`. A ``listener`` stays open across restarts, so the caller may
-        close its own end once the child has started.
+        close its own end once the child has started. But if this supervisor is itself the child of
+        another, keep your end open: each restart of the inner one clones it again.
 
     Raises:
       ConfigurationError: an option, the strategy or the transport is invalid.
     """
-    _check_option_names("barnacle_child", options)
+    listed = ["name", "on_start", "restart", *BarnacleOptions.__annotations__]
+    _check_option_names("barnacle_child", options, listed)
     config = _validate(strategy, transport, name=name, **options)
     # The original value may be an iterator, which validation has exhausted.
     options["listener"] = config.options.listeners

@@ -44,7 +44,7 @@ _LOSS_PHRASES: dict[str | None, str] = {
 }
 UNDELIVERED_PHRASE = (
     "can send to this node, but messages to it do not arrive: the network may drop large packets, "
-    "for example because of a VPN with a wrong MTU"
+    "for example because of a VPN with a wrong MTU, or lose many packets of any size"
 )
 
 _STOPPED_HEADLINES = {

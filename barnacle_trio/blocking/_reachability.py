@@ -209,7 +209,8 @@ class Reachability:
             lines.append(
                 "If the nodes use TLS or allow=, give the client a host= that they accept."
             )
-        return "\n".join(lines)
+        # Commands print this as one line, so a quoted error needs a full stop too.
+        return "\n".join(line if line.endswith((".", ":", "?")) else f"{line}." for line in lines)
 
 
 def _lacks_port_mapper(error: Exception | None) -> bool:

@@ -101,7 +101,7 @@ def test_explanation_is_bounded():
 
     message = explanation(many)
     assert "reported: one zone is down" in message
-    assert "  and 20 more" in message.splitlines()
+    assert "  and 20 more." in message.splitlines()
 
 
 def test_explains_missing_basename():
@@ -112,7 +112,9 @@ def test_explains_missing_basename():
 def test_explains_worker_on_another_address(start_worker):
     # Like a network address, 127.0.0.2 is not the one that the client dials by default.
     start_worker(unique("worker").replace("127.0.0.1", "127.0.0.2"))
-    assert "Pass that address as host=" in explanation(local_epmd())
+    text = explanation(local_epmd())
+    assert "Pass that address as host=" in text
+    assert ".\nIf the workers" in text
     with blocking.Client(local_epmd(), cookie=COOKIE, host="127.0.0.2") as client:
         assert client.run(double, 1) == 2
 

@@ -149,7 +149,7 @@ def test_subclasses_decode_as_base_type(term, decoded):
         ("\ud800", "surrogates"),
         (object(), "object is not a term"),
         ({1, 2}, "set is not a term"),
-        (Limits(), "Limits is not a term: convert it with barnacle_trio.to_term"),
+        (Limits(), "Limits is not a term: convert it with barnacle_trio.to_term.value, type"),
         (1j, "complex is not a term"),
         (Atom, "type is not a term"),
         ({"a": 1, b"a": 2}, "same term"),
