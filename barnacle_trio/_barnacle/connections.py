@@ -216,16 +216,17 @@ class Connections:
         # The last batch is applied with the whole result.
         for start in range(0, len(new_names) - PEER_BATCH_SIZE, PEER_BATCH_SIZE):
             batch = frozenset(new_names[start : start + PEER_BATCH_SIZE])
-            self._apply_batch(Discovery(kind="partial", nodes=batch), now)
+            self._adopt(self._plan.add_listed(batch, now))
             await trio.lowlevel.checkpoint()
-        self._apply_batch(discovery, now)
 
-    def _apply_batch(self, discovery: Discovery, now: float) -> None:
         effects = self._plan.apply_discovery(discovery, now)
-        for name in sorted(effects.adopted):
+        self._adopt(effects.adopted)
+        self.dials.mark_finished(effects.dropped)
+
+    def _adopt(self, names: Iterable[NodeName]) -> None:
+        for name in sorted(names):
             self._add_node(name)
             self._pacing.reset_unlisted_cooldown()
-        self.dials.mark_finished(effects.dropped)
 
     async def prune(self) -> RefreshResult:
         """Disconnect the peers that are due. The result has ``disconnected`` and ``failed``."""

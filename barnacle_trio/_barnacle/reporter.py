@@ -93,8 +93,8 @@ class Reporter:
         """
         self._invalid_names_log.report(discovery.rejected)
         listed = discovery.nodes
-        if discovery.kind == "partial":  # A partial result says nothing about the other peers.
-            listed |= self._listed
+        if discovery.kind == "partial":  # The other peers stay until the plan gives up on them.
+            listed |= {*filter(self._plan.is_listed, self._listed - listed)}
 
         await trio.lowlevel.checkpoint()
         for count, name in enumerate((listed ^ self._listed) - {self._config.local}, start=1):

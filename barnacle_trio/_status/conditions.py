@@ -354,7 +354,7 @@ def _condition_finding(peer: PeerStatus) -> StatusFinding | None:
         case "away":
             text = f"{describe_loss(peer.reason)}{_visibility_hint(peer)}"
         case "gone":
-            text = f"{describe_loss(peer.reason)}, and no barnacle here is reconnecting to it"
+            text = f"{describe_loss(peer.reason)}, and no barnacle here expects it back"
         case "absent":
             text = f"was never connected: {error}"
         case "slow" if peer.undelivered:
