@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from barnacle_trio.strategies import dns as by_dns
-from barnacle_trio.strategies import dns_srv
+from barnacle_trio.strategies import dns_srv, kubernetes_dns
 from tests.support.dns_server import HOST, open_scripted_dns, refer, reply, resolver_for
 from tests.support.strategies import ask, kind_and_hosts, reason
 
@@ -58,10 +58,44 @@ def by_type(**answers):
 )
 async def test_one_failed_family_is_partial(autojump_clock, four, six, expected, error):
     """NXDOMAIN for one family counts only if the other family has no records."""
-    answer = await answer_of(by_type(A=four, AAAA=six), timeout=30)
+    answer = await answer_of(by_type(A=four, AAAA=six), records=["A", "AAAA"], timeout=30)
     assert kind_and_hosts(answer) == expected
     assert (reason(answer) or "").startswith(error or "")
     assert (error is None) == (reason(answer) is None)
+
+
+@pytest.mark.parametrize("make", [by_dns, kubernetes_dns])
+@pytest.mark.parametrize(
+    ("local", "four", "six", "expected"),
+    [
+        ("a@10.0.0.9", [A], SERVFAIL, ("complete", {"10.0.0.1"})),
+        ("a@web-1", [A], SILENCE, ("complete", {"10.0.0.1"})),
+        ("a@fd00::9", SILENCE, [AAAA], ("complete", {"fd00::1"})),
+        ("a@fd00::9", [A], SERVFAIL, ("partial", {"10.0.0.1"})),
+        ("a@10.0.0.9", SERVFAIL, [AAAA], ("partial", {"fd00::1"})),
+        ("a@10.0.0.9", NXDOMAIN, [AAAA], ("complete", {"fd00::1"})),
+        ("a@10.0.0.9", [], SERVFAIL, ("partial", set())),
+        ("a@10.0.0.9", ["app.test 60 IN A 0.0.0.0"], SERVFAIL, ("partial", set())),
+    ],
+)
+async def test_only_the_used_family_counts(autojump_clock, make, local, four, six, expected):
+    async with open_scripted_dns(by_type(A=four, AAAA=six)) as port:
+        answer = await ask(make("app.test", resolver=resolver_for(port)), local)
+    assert kind_and_hosts(answer) == expected
+    assert trio.current_time() < 5, "the lookup ends before its timeout"
+
+
+@pytest.mark.parametrize("six", [SERVFAIL, SILENCE])
+@pytest.mark.parametrize(("earlier", "kind"), [(NXDOMAIN, "complete"), ([], "partial")])
+async def test_failed_family_in_search_list(autojump_clock, earlier, kind, six):
+    """An earlier name that exists may be the intended one, with only IPv6 addresses."""
+
+    def script(query, tcp):
+        four = [A] if query.question[0].name.to_text() == "app.test." else earlier
+        return by_type(A=four, AAAA=six)(query, tcp)
+
+    answer = await answer_of(script, "app", search=["first", "test"])
+    assert kind_and_hosts(answer) == (kind, {"10.0.0.1"})
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import socket
 import time
+from contextlib import suppress
 
 import dns.message
 import dns.rcode
@@ -97,12 +98,12 @@ NO_RETRY = {"timeout": 150}  # With `options timeout:30`, no query is repeated w
 @pytest.mark.parametrize(
     ("strategy", "options", "asked"),
     [
-        (by_dns("app.test", **NO_RETRY), "", BY_UDP),
-        (by_dns("app.test", **NO_RETRY), "use-vc", [("A", True, -1), ("AAAA", True, -1)]),
-        (by_dns("app.test", **NO_RETRY), "edns0 trust-ad", BY_UDP),
-        (by_dns("app.test", **NO_RETRY), "no-aaaa", BY_UDP[:1]),
-        (by_dns("app.test", **NO_RETRY), "single-request", BY_UDP),
-        (by_dns("app.test", **NO_RETRY), "rotate inet6 debug no-reload no-check-names", BY_UDP),
+        (by_dns("missing.test", **NO_RETRY), "", BY_UDP),
+        (by_dns("missing.test", **NO_RETRY), "use-vc", [("A", True, -1), ("AAAA", True, -1)]),
+        (by_dns("missing.test", **NO_RETRY), "edns0 trust-ad", BY_UDP),
+        (by_dns("missing.test", **NO_RETRY), "no-aaaa", BY_UDP[:1]),
+        (by_dns("missing.test", **NO_RETRY), "single-request", BY_UDP),
+        (by_dns("missing.test", **NO_RETRY), "rotate inet6 debug no-reload no-check-names", BY_UDP),
         # An explicit request for IPv6 only overrides the option. Otherwise the answer would be
         # complete and empty, and every node would be pruned.
         (by_dns("app.test", records=["AAAA"], **NO_RETRY), "no-aaaa", BY_UDP[1:]),
@@ -195,6 +196,27 @@ async def test_slow_server_keeps_edns(virtual_clock):
             assert kind_and_hosts(await ask(strategy)) == FOUND
 
 
+@pytest.mark.parametrize(("servers", "delay"), [(1, 1.1), (1, 2.4), (2, 1.1)])
+async def test_slow_server_is_awaited(servers, delay, conf, virtual_clock):
+    async def answer_late(data, address):
+        await trio.sleep(delay)
+        await sock.sendto(reply(dns.message.from_wire(data), *RECORDS).to_wire(), address)
+
+    async def serve():
+        while True:
+            with suppress(ConnectionResetError):  # Windows reports a reply that came too late.
+                nursery.start_soon(answer_late, *await sock.recvfrom(512))
+
+    await trio.Path(conf).write_text(f"nameserver {HOST}\n" * servers)
+    system.PORT = dns_server.free_dns_port()
+    with trio.socket.socket(type=socket.SOCK_DGRAM) as sock:
+        await sock.bind((HOST, system.PORT))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serve)
+            assert kind_and_hosts(await ask(by_dns("app.test"))) == FOUND
+            nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize(("configured", "sent"), [(None, 1232), (4096, 4096)])
 async def test_custom_resolver_uses_edns(configured, sent, virtual_clock):
     payloads = []
@@ -207,9 +229,10 @@ async def test_custom_resolver_uses_edns(configured, sent, virtual_clock):
         resolver = resolver_for(port)
         if configured is not None:
             resolver.use_edns(payload=configured)
-        assert kind_and_hosts(await ask(by_dns("app.test", resolver=resolver))) == FOUND
+        strategy = by_dns("app.test", records=["A"], resolver=resolver)
+        assert kind_and_hosts(await ask(strategy)) == FOUND
 
-    assert payloads == [sent, sent]
+    assert payloads == [sent]
 
 
 async def test_custom_resolver_with_rejected_edns(virtual_clock):

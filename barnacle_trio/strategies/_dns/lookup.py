@@ -137,13 +137,15 @@ class Lookup:
     """Looks up the records of one name. The results are readable even if `run` was cancelled.
 
     All record types are queried concurrently. The first name in the search list that has records
-    of any type is used, so records of different names are never mixed.
+    of any type is used, so records of different names are never mixed. A usable address of the
+    ``preferred`` type ends the lookup, and makes the other type irrelevant.
     """
 
-    def __init__(self, query: Query) -> None:
+    def __init__(self, query: Query, preferred: str = "") -> None:
         self.query = query.text
         self._name = query.name
         self.rdtypes = query.rdtypes
+        self._preferred = preferred
         self._answers: dict[str, tuple[Rdata, ...] | DiscoveryError] = {}
         # The errors for earlier names in the search list.
         self._earlier_errors: list[DiscoveryError] = []
@@ -182,7 +184,7 @@ class Lookup:
                 remaining = trio.current_effective_deadline() - trio.current_time()
                 timeout = min(timeout, max(0.0, remaining / 2))
 
-            with trio.move_on_after(timeout):
+            with trio.move_on_after(timeout) as self._name_scope:
                 await self._query_all_types(resolver, name)
             if self._dns_records():
                 break
@@ -196,8 +198,9 @@ class Lookup:
             if not is_last:
                 # Continue after errors, as the system resolver does. The next name in the search
                 # list may not be the one the user meant, so keep the errors: they make the answer
-                # partial.
-                self._earlier_errors += self._query_errors(name)
+                # partial, unless this name is known not to exist.
+                if not isinstance(self._answers.get(self._preferred), NoSuchName):
+                    self._earlier_errors += self._query_errors(name)
                 self._earlier_name_exists |= self._any_query_succeeded()
 
     def _resolve_from_hosts_file(self, resolver: SystemResolver) -> bool:
@@ -229,10 +232,15 @@ class Lookup:
     async def _query_type(self, resolver: Resolver, name: Name, rdtype: str) -> None:
         await trio.lowlevel.checkpoint()
         try:
-            self._answers[rdtype] = await query_records(resolver, name, rdtype)
+            records = self._answers[rdtype] = await query_records(resolver, name, rdtype)
         except DiscoveryError as error:
             logger.debug("%s", error)
             self._answers[rdtype] = error
+        else:
+            addresses = (ip_address(record.to_text()) for record in records)
+            if rdtype == self._preferred and not all(map(is_unusable, addresses)):
+                self.rdtypes = (rdtype,)
+                self._name_scope.cancel("the other address family is not needed")
 
     def _any_query_succeeded(self) -> bool:
         return any(isinstance(answer, tuple) for answer in self._answers.values())
@@ -385,7 +393,8 @@ def create_dns_strategy(
     skipped_log = SkippedItemsLog(logger, SKIPPED_ITEMS_MESSAGE, label)
 
     async def find_nodes(local: NodeName) -> frozenset[str]:
-        lookups = [Lookup(query) for query in by_name.values()]
+        own_type = "AAAA" if ":" in local.host else "A"
+        lookups = [Lookup(query, own_type if one_family else "") for query in by_name.values()]
         with trio.move_on_after(min(timeout, time_to_answer(namer.steps))):
             if resolver:
                 active_resolver = with_edns_fallback(resolver)

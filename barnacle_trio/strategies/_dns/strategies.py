@@ -52,7 +52,7 @@ def dns(
 
     - If there are no records of any type, the answer is complete and empty.
     - If a name does not exist, or a server fails, refuses or times out, discovery fails. If other
-      queries succeeded, the answer is partial instead.
+      queries succeeded, the answer is partial instead. A family that is not used does not count.
     - If a server says that a name does not exist for one type, but returns records of another type,
       the records are used and the answer is complete.
 
