@@ -333,3 +333,32 @@ async def test_sync_strategy_runs_in_thread():
                 await discover(plain, "me@127.0.0.1")
     assert len(threads) <= 2 + _strategy.MAX_THREADS_PER_STRATEGY
     healthy.set()
+
+
+async def fail_in_cleanup(_local):
+    try:
+        await trio.sleep_forever()
+    finally:
+        raise RuntimeError("closed in the middle of a request")
+
+
+async def test_cleanup_error_at_timeout_is_a_timeout(autojump_clock, tmp_path):
+    assert await outcome(fallback(fail_in_cleanup, epmd([B]))) == ("complete", {B})
+    assert await outcome(merge(fail_in_cleanup, epmd([B]))) == ("partial", {B})
+    assert await outcome(remember(fail_in_cleanup, tmp_path / "nodes")) == ("failed", set())
+
+
+@pytest.mark.parametrize(
+    ("errors", "expected"),
+    [
+        ([partial_error(A)], ("partial", {A})),
+        ([partial_error()], ("partial", set())),
+        (
+            [partial_error(A), OSError(), ExceptionGroup("", [partial_error(B)])],
+            ("partial", {A, B}),
+        ),
+        ([DOWN, OSError()], ("failed", set())),
+    ],
+)
+async def test_partial_results_in_exception_group(errors, expected):
+    assert await outcome(Source(ExceptionGroup("from a nursery", errors))) == expected
