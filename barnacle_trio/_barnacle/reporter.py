@@ -130,7 +130,7 @@ class Reporter:
 
         event, text = DISCOVERY_EVENTS[answer]
         if error is not None:
-            text += shorten(error, 200)
+            text += shorten(error, 500)
         if text == self._logged_outcome:
             return
         self._logged_outcome = text

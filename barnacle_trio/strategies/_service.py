@@ -15,6 +15,9 @@ from barnacle_trio._util.background import open_background
 from barnacle_trio._util.rates import backoff
 from ._base import FunctionStrategy
 
+# A service reports the first error of an outage, until that has not recurred for this long.
+STALE_ERROR_SECONDS = 20.0
+
 
 class Backoff:
     """Computes retry delays in seconds, with exponential backoff and jitter.

@@ -307,6 +307,25 @@ async def test_invalid_list_fails_with_reason(autojump_clock, kube, name):
     assert await kube.strategy()(LOCAL) == {FIRST}  # The strategy still works afterwards.
 
 
+async def test_lasting_cause_replaces_outage(autojump_clock, kube):
+    kube.go_down()
+    async with serving(kube.strategy()) as served:
+        await trio.sleep(2)
+        kube.always["list"] = replies(200, b"<html>")
+        kube.down = False
+        await trio.sleep(15)
+        assert "Connection refused" in await served.fails(), "a restart is logged once"
+        await trio.sleep(25)
+        assert "invalid JSON" in await served.fails()
+
+
+async def test_warning_includes_advice_after_long_message(autojump_clock, kube, caplog):
+    kube.always["list"] = replies(403, {"message": "pods is forbidden " * 20})
+    async with open_world(strategy=kube.strategy()):
+        await trio.sleep(1)
+    assert "a Role must allow list and watch on pods" in caplog.text
+
+
 async def test_unusual_pods(autojump_clock, kube):
     def pod(name, **status):
         ready = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}

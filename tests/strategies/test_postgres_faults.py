@@ -3,7 +3,7 @@
 import logging
 import shutil
 from contextlib import asynccontextmanager
-from itertools import pairwise
+from itertools import cycle, pairwise
 
 import pytest
 import trio
@@ -203,6 +203,52 @@ async def test_permanent_error_replaces_outage(database, short_timeouts):
         finally:
             with trio.move_on_after(5, shield=True):
                 await database.execute(f"ALTER ROLE my_user PASSWORD '{PASSWORD}'")
+        await served.names()
+
+
+async def test_lasting_cause_replaces_outage(database, fast_retries, monkeypatch):
+    monkeypatch.setattr(service, "STALE_ERROR_SECONDS", 0.2)
+    without_password = database.dsn().replace(f"password={PASSWORD}", "passfile=/nowhere")
+    await database.stop()
+    async with serving(postgres(without_password)) as served:
+        await served.fails("Connection refused")
+        await database.start()
+        await served.fails("no password supplied")
+
+
+async def test_alternating_fake_errors_keep_the_first(autojump_clock, monkeypatch):
+    reasons = cycle(["first", "second"])
+
+    async def refuse(*_args, **_kwargs):
+        await trio.lowlevel.checkpoint()
+        raise PostgresError(next(reasons))
+
+    monkeypatch.setattr(service, "connect", refuse)
+    async with serving(postgres(f"hostaddr={HOST}")) as served:
+        for _ in range(60):
+            assert await served.fails() == "PostgreSQL: first"
+            await trio.sleep(5)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("host", "db;user=app;password=barley"),
+        ("host", "db,password=open,barley"),
+        ("dbname", "shop,Password=barley"),
+        ("user", "app;Pwd=barley"),
+    ],
+)
+async def test_wrong_separator_does_not_leak_password(database, caplog, key, value):
+    caplog.set_level(logging.DEBUG)
+    strategy = postgres(database.dsn(**{key: value}))
+    error = (await ask(strategy)).error
+    assert "separate DSN parameters with spaces" in error.reason
+    assert "barley" not in f"{strategy} {error} {error.__cause__!r} {caplog.text}"
+
+
+async def test_wrong_separator_after_working_host_connects(database):
+    async with serving(postgres(database.dsn(host=f"{HOST},password=barley"))) as served:
         await served.names()
 
 
