@@ -47,6 +47,26 @@ async def test_pause_stops_all_activity(autojump_clock):
     assert [event.at for event in events] == sorted(event.at for event in events)
 
 
+async def test_second_pause_sets_time_limit(autojump_clock):
+    async with open_connected(A) as world:
+        await world.barnacle.pause()
+        await trio.sleep(1)
+        await world.barnacle.pause(resume_after=5)
+        await trio.sleep(10)
+    assert [event.at for event in world.recorder.of(Resumed)] == [6]
+
+
+async def test_timed_pause_is_reported_until_it_ends(autojump_clock):
+    async with open_connected(A) as world:
+        await world.barnacle.pause(resume_after=5, by="ann")
+        info = world.barnacle.info(trio.current_time())
+        assert info.by == "ann"
+        assert info.until is not None
+        await trio.sleep(6)
+        info = world.barnacle.info(trio.current_time())
+        assert (info.state, info.by, info.until) == ("running", None, None)
+
+
 @pytest.mark.parametrize("stuck", ["strategy", "dial", "listing"])
 async def test_pause_cancels_running_round(stuck, autojump_clock):
     async with open_connected(A, B) as world:

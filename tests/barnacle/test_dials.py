@@ -6,8 +6,8 @@ from itertools import pairwise
 import pytest
 import trio
 
-from barnacle_trio import NodeDown, NodeName, NodeUp, PeerUnreachable
-from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle
+from barnacle_trio import DiscoveryError, NodeDown, NodeName, NodeUp, PeerUnreachable
+from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle, _throttle
 from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
 from barnacle_trio.testing import HANG, FakeTransport
@@ -66,6 +66,38 @@ async def test_node_returns_to_listed_name(autojump_clock):
         transport.come_back(expected)
         await trio.sleep(60)
         assert world.barnacle.nodes.value == {expected}
+
+
+async def test_refresh_waits_for_dial_of_real_name(autojump_clock):
+    listed = NodeName("x@hosta")
+    actual = NodeName("x@HostA")
+    async with open_world(listed, transport=FakeTransport(reachable=[actual])) as world:
+        world.transport.peer(listed).on_connect = WrongNode(listed, actual)
+        world.transport.peer(listed).delay = world.transport.peer(actual).delay = 1
+        assert (await world.barnacle.refresh()).nodes == {actual}
+
+
+async def test_alias_is_dropped_when_another_node_answers(autojump_clock):
+    listed = NodeName("x@hosta")
+    actual = NodeName("x@127.0.0.1")
+    transport = FakeTransport("me@hosta", reachable=[listed, actual])
+    transport.peer(listed).on_connect = WrongNode(listed, actual)
+    async with open_connected(listed, transport=transport) as world:
+        transport.lose(actual)
+        transport.peer(actual).on_connect = WrongNode(actual, NodeName("y@127.0.0.1"))
+        transport.peer(listed).on_connect = None
+        await trio.sleep(10)
+        assert world.barnacle.nodes.value == {listed}
+
+
+async def test_failed_refresh_still_dials(autojump_clock):
+    async with open_connected(A) as world:
+        world.transport.lose(A, "left")  # The next dial is due in ten seconds.
+        world.strategy.answer = OSError("down")
+        with pytest.raises(DiscoveryError):
+            await world.barnacle.refresh()
+        await trio.sleep(1)
+        assert world.barnacle.nodes.value == {A}
 
 
 async def test_redials_are_jittered(autojump_clock):
@@ -495,3 +527,12 @@ def test_throttle_limit_and_decay(lag, limit):
     for now in (11.0, 12.0):
         throttle.record_lag(now, 0.0)
     assert throttle.lag == lag / 4
+
+
+async def test_many_barnacles_get_more_dials_under_lag(autojump_clock):
+    async with open_all(open_connected(A) for _ in range(20)):
+        await trio.sleep(1)
+        throttle = _throttle.get()
+        throttle.record_lag(trio.current_time(), 1.0)
+        assert throttle.limit(0, 10) == 5
+    assert throttle.limit(0, 10) == 4

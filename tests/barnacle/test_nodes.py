@@ -108,6 +108,16 @@ async def test_stale_listing_is_ignored(autojump_clock):
             world.transport.lose(A) if number % 2 else world.transport.dial_in(A)
             await settle()
             assert world.barnacle.nodes.value == world.transport.connected
+            await trio.sleep(1)  # A listing that began before the change has now ended.
+            assert world.barnacle.nodes.value == world.transport.connected
+
+
+async def test_connection_that_is_reported_twice_stays_up(autojump_clock):
+    async with open_connected(A) as world:
+        [notify] = world.transport._callbacks
+        notify(world.transport._connected[A])
+    assert len(world.recorder.of(NodeUp)) == 1
+    assert not world.recorder.of(NodeDown)
 
 
 @pytest.mark.parametrize(
@@ -132,6 +142,14 @@ async def test_prune_modes(prune, listed, remaining, autojump_clock):
         await trio.sleep(500)
         assert world.transport.connected == remaining
         assert world.barnacle.nodes.value == remaining & {A, B}
+
+
+async def test_prune_all_without_list_visible(autojump_clock):
+    transport = FakeTransport(reachable=[A], abilities=())
+    async with open_connected(A, transport=transport, prune="all", prune_after=1):
+        transport.dial_in(B)
+        await trio.sleep(20)
+        assert transport.connected == {A}
 
 
 async def test_barnacles_share_a_transport(autojump_clock):

@@ -51,6 +51,15 @@ async def test_unlisted_peers_cause_few_rounds(autojump_clock):
             assert name in world.barnacle.nodes.value
 
 
+async def test_listing_a_connected_peer_ends_the_cooldown(autojump_clock):
+    async with open_connected(A) as world:
+        for name in (B, C):
+            world.strategy.answer = [A, name]
+            world.transport.dial_in(name)
+            await trio.sleep(0.2)
+            assert name in world.barnacle.nodes.value
+
+
 async def test_connect_during_large_result(autojump_clock):
     names = [f"n{number}@10.0.0.1" for number in range(4 * PEER_BATCH_SIZE)]
     async with open_world(silent=names) as world:
@@ -273,6 +282,7 @@ async def test_failure_is_logged_once(autojump_clock, caplog):
             await trio.sleep(100)
             world.strategy.answer = answer
         assert world.barnacle.info(trio.current_time()).discovery.failing_s == 200
+        assert world.barnacle.info(trio.current_time()).discovery.error == "refused"
         await trio.sleep(100)
         assert world.barnacle.info(trio.current_time()).discovery.failing_s is None
     assert [line for line in caplog.messages if "discovery" in line] == [

@@ -104,6 +104,12 @@ async def test_backoff_without_a_limit(autojump_clock):
     assert len(bad.starts) in range(20, 30)
 
 
+async def test_healthy_run_resets_backoff(autojump_clock):
+    child = Child(lifetime=10, error=ValueError())
+    assert await supervise_for(35, child, restart_policy=UNLIMITED)
+    assert child.starts == pytest.approx([0.0, 10.1, 20.2, 30.3])
+
+
 async def test_on_start_error_is_a_crash(autojump_clock):
     def bug(_value):
         raise KeyError("bug")
@@ -307,6 +313,20 @@ async def test_child_that_is_never_ready_is_logged(autojump_clock, caplog):
     assert await supervise_for(100, Child(lifetime=1000), forgetful)
     [message] = caplog.messages
     assert message.startswith("[child1] has not called task_status.started()")
+    assert "later children" in message
+
+
+async def test_slow_restart_is_not_said_to_block_others(autojump_clock, caplog):
+    crashing = Child(error=ValueError())
+
+    async def hangs_at_restart(*, task_status):
+        if crashing.starts:
+            await trio.sleep_forever()
+        await crashing(task_status=task_status)
+
+    assert await supervise_for(100, hangs_at_restart)
+    assert "has not called task_status.started()" in caplog.text
+    assert "later children" not in caplog.text
 
 
 @pytest.mark.parametrize("as_barnacle", [False, True])

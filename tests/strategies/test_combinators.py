@@ -362,3 +362,9 @@ async def test_cleanup_error_at_timeout_is_a_timeout(autojump_clock, tmp_path):
 )
 async def test_partial_results_in_exception_group(errors, expected):
     assert await outcome(Source(ExceptionGroup("from a nursery", errors))) == expected
+
+
+@pytest.mark.parametrize("join", [merge, fallback])
+def test_knows_all_only_if_every_part_does(join):
+    assert join(epmd([A]), epmd([B])).knows_all
+    assert not join(epmd([A]), Source([B])).knows_all
