@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import faulthandler
 import io
+import signal
+import socket
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -141,7 +143,17 @@ def _run_on_asyncio(program: UserProgram, settings: WorkerSettings) -> None:
     from barnacle_trio.aio._guest import open_guest
 
     async def main() -> None:
+        with suppress(NotImplementedError):  # Windows' loop has a wake-up descriptor of its own.
+            asyncio.get_running_loop().add_reader(reader, reader.recv, 1)
         async with open_guest() as guest:
             await aio.run(run_worker, program, settings, guest)
 
-    asyncio.run(main())
+    # Without this descriptor, a signal's handler may not run until something else wakes the loop.
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        try:
+            asyncio.run(main())
+        finally:
+            signal.set_wakeup_fd(-1)

@@ -4,6 +4,7 @@ import asyncio
 import logging.config
 import signal
 import sys
+import threading
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -91,6 +92,14 @@ async def slow_start():
     finally:
         print("cancelled")
     yield
+
+
+@asynccontextmanager
+async def signalled_in_a_thread():
+    """Like a signal that arrives just before the event loop waits, this interrupts no wait."""
+    threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM]).start()
+    async with slow_start():
+        yield
 
 
 @asynccontextmanager

@@ -91,6 +91,13 @@ async def test_signal_cancels_the_start(loop):
     assert (result.code, result.out, result.err) == (0, "connecting\ncancelled\n", "")
 
 
+@needs_posix("SIGTERM")
+@on_both_loops
+async def test_signal_wakes_an_idle_loop(loop):
+    result = await barnacle("serve", *flags("signalled_in_a_thread", loop))
+    assert (result.code, result.out, result.err) == (0, "connecting\ncancelled\n", "")
+
+
 @pytest.mark.slow
 async def test_stuck_function_does_not_prevent_the_cleanup(caller, gate):
     async with (
