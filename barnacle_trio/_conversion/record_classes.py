@@ -191,7 +191,9 @@ def _is_generated(method: Any) -> bool:
 
 def _takes_in_order(cls: Any, fields: list[Field]) -> bool:
     """Return whether the positional parameters of the constructor are exactly the fields."""
-    return inspect.getfullargspec(cls.__init__).args[1:] == [field.name for field in fields]
+    parameters = signature_of(cls.__init__).parameters.values()
+    positional = [p.name for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
+    return positional[1:] == [field.name for field in fields]
 
 
 def _check_parameters(cls: type, parameters: dict[str, str]) -> None:

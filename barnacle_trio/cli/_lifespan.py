@@ -13,6 +13,7 @@ import trio
 
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._formatting import shorten
+from barnacle_trio._util.callables import signature_of
 from ._modules import Function, check_target, import_user_module, reporting_user_errors
 from ._shutdown import EXIT_DELAY, Shutdown
 
@@ -40,7 +41,8 @@ class Lifespan:
     def load(target: str) -> Lifespan:
         module_name, _, name = target.partition(":")
         module = import_user_module(module_name)
-        function: Any = getattr(module, name, None)
+        with reporting_user_errors(f"cannot import {target}"):  # It may be a lazy import.
+            function: Any = getattr(module, name, None)
         if function is None:
             raise ConfigurationError(f"--lifespan: {module!r} has no {name}")
         if not _can_be_lifespan(function):
@@ -143,7 +145,7 @@ def _can_be_lifespan(function: Any) -> bool:
     if inspect.isasyncgenfunction(function) or inspect.iscoroutinefunction(function):
         return False
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except TypeError:
         return False
     return True

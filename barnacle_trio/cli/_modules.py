@@ -133,6 +133,8 @@ def _hidden_functions(module: ModuleType) -> dict[str, Definition]:
 
 
 def _get_function(module: ModuleType, attribute: str) -> Function:
+    with reporting_user_errors(f"cannot import {module.__name__}:{attribute}"):
+        getattr(module, attribute, None)  # Unlike `vars`, this resolves a lazy import.
     functions = _module_functions(module)
     if attribute not in functions:
         if hidden := hidden_definition(vars(module).get(attribute)):

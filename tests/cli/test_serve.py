@@ -24,6 +24,8 @@ from barnacle_trio import (
     open_barnacle,
     open_node,
 )
+from barnacle_trio.cli._console import CommandError
+from barnacle_trio.cli._lifespan import Lifespan
 from barnacle_trio.cli._modules import load_functions
 from barnacle_trio.cli._shutdown import REPEATED_SIGNAL_SECONDS
 from barnacle_trio.cli._worker_log import _is_console
@@ -171,6 +173,22 @@ async def test_gevent_is_refused(write_modules, tmp_path):
         result = await worker.end(None)
     assert result.code == 2
     assert "does not support gevent" in result.err
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="it needs deferred annotations")
+def test_lifespan_with_an_undefined_annotation(write_modules):
+    write_modules(app="def lifespan() -> OnlyForTypeCheckers: ...")
+    assert Lifespan.load("app:lifespan").function is sys.modules["app"].lifespan
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="it needs lazy imports")
+def test_lazily_imported_function(write_modules):
+    write_modules(api=API, app="lazy from api import embed\nlazy from missing import broken")
+    assert [function.name for function in load_functions(["app:embed"])] == ["embed"]
+    with pytest.raises(CommandError, match="cannot import app:broken: ModuleNotFoundError"):
+        load_functions(["app:broken"])
+    with pytest.raises(CommandError, match="cannot import app:broken: ModuleNotFoundError"):
+        Lifespan.load("app:broken")
 
 
 @pytest.mark.parametrize("line", ["import missing_dependency", "raise SystemExit(0)", "def ("])

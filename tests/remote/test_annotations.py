@@ -9,6 +9,7 @@ from tests.remote.shop import ONE, open_cluster
 
 FORWARD_REFERENCES = """
 from dataclasses import dataclass
+from typing import ClassVar
 
 @remote
 def total(order: Order) -> int:
@@ -25,6 +26,7 @@ served = total.implement(add_up)
 @dataclass
 class Order:
     prices: list[int]
+    registry: ClassVar[OnlyForTypeCheckers]
 """
 
 TYPE_PARAMETERS = """
