@@ -80,12 +80,12 @@ def parse_address(text: str) -> IPv4Address | IPv6Address | None:
 
 
 @contextmanager
-def wrap_file_errors(file: object) -> Iterator[None]:
+def wrap_file_errors(file: object, advice: str = "") -> Iterator[None]:
     """Convert an `OSError` into a `ConfigurationError` that names the file and the reason."""
     try:
         yield
     except OSError as error:
-        raise ConfigurationError(f"{file}: {error.strerror or error}") from error
+        raise ConfigurationError(f"{file}: {error.strerror or error}{advice}") from error
 
 
 def convert_cr_line_ends(text: str) -> str:

@@ -104,7 +104,9 @@ def test_concurrent_creation_agrees(home, file, monkeypatch, caplog):
 
 
 def test_unwritable_home(home):
-    with pytest.raises(ConfigurationError, match=r"\.erlang\.cookie: No such file or directory"):
+    with pytest.raises(
+        ConfigurationError, match=r"\.erlang\.cookie: No such file.*BARNACLE_COOKIE"
+    ):
         read(home / "missing")
 
 
