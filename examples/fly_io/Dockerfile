@@ -1,5 +1,8 @@
 FROM python:3.13-slim
-RUN pip install --no-cache-dir barnacle-trio && useradd --create-home app
+WORKDIR /wheel
+# README.md has the command that builds this wheel.
+COPY dist/barnacle_trio-*.whl ./
+RUN pip install --no-cache-dir ./*.whl && useradd --create-home app
 USER app
 WORKDIR /home/app
 COPY main.py .

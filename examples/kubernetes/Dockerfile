@@ -1,5 +1,8 @@
 FROM python:3.13-slim
-RUN pip install --no-cache-dir 'barnacle-trio[kubernetes]' && useradd --create-home --uid 1000 app
+WORKDIR /wheel
+# README.md has the command that builds this wheel.
+COPY dist/barnacle_trio-*.whl ./
+RUN pip install --no-cache-dir "$(echo ./*.whl)[kubernetes]" && useradd --create-home --uid 1000 app
 USER 1000
 WORKDIR /home/app
 COPY main.py .

@@ -9,17 +9,18 @@ import pytest
 import trio
 import yaml
 
-from barnacle_trio import ConnectError, open_node
+from barnacle_trio import ConnectError, NodeName, kubernetes, open_node
 from barnacle_trio.distribution._connections.tls import RELOAD_INTERVAL
 from tests.blocking.programs import require_modules
 from tests.cli import served
 from tests.lab.network import open_lan
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import barnacle, command, environ, output, running, serving, tls_flags
+from tests.support.kube_fake import write_kubeconfig
 from tests.support.kube_server import open_namespace
 from tests.support.page_client import ask
-from tests.support.pages import blocks
-from tests.support.process import ROOT, run_program
+from tests.support.pages import PAGES, blocks
+from tests.support.process import ROOT, run_program, until
 from tests.support.programs import require_program
 from tests.support.tls_lab import Lab
 
@@ -180,14 +181,37 @@ async def test_port_forward_into_a_network_namespace(shop):
                 assert (await caller.end(None)).out == '"Hello, Ann"\n'
 
 
-def test_api_server_accepts_the_manifests(tmp_path, kube_folder):
+async def test_kubernetes_finds_the_pods_of_the_manifest(tmp_path, kube_folder):
+    """Real controllers create the pods and slices. The test acts as scheduler and kubelet."""
+    manager = require_program("kube-controller-manager")
+    flags = ("--controllers=deployment,replicaset,endpointslice", "--leader-elect=false")
     service, deployment = yaml.safe_load_all(*texts("yaml"))
-    query = "?dryRun=All&fieldValidation=Strict"
+    selector = re.search(r'kubernetes\("(.*?)"', PAGES["docs/guides/operations.md"])[1]
+
     with open_namespace(kube_folder, tmp_path) as kube:
-        kube.server.request("POST", f"/api/v1/namespaces/{kube.name}/services{query}", service)
-        path = f"/apis/apps/v1/namespaces/{kube.name}/deployments{query}"
-        spec = kube.server.request("POST", path, deployment)["spec"]
-    assert spec["template"]["metadata"]["labels"] == service["spec"]["selector"]
+        kubeconfig = write_kubeconfig(kube.server, tmp_path)
+        strategy = kubernetes(selector, namespace=kube.name, kubeconfig=kubeconfig)
+
+        def create(path, body):
+            kube.server.request("POST", f"{path}?fieldValidation=Strict", body)
+
+        def pods():
+            items = kube.server.request("GET", f"{kube.api}/pods")["items"]
+            return [item["metadata"]["name"] for item in items]
+
+        async def are_found():
+            return set(await strategy(NodeName("shop@h"))) == {"shop@10.0.0.1", "shop@10.0.0.2"}
+
+        create("/api/v1/nodes", {"metadata": {"name": kube.name}})
+        create(f"{kube.api}/services", service)
+        create(f"/apis/apps/v1/namespaces/{kube.name}/deployments", deployment)
+        async with run_program(manager, *flags, "--secure-port=0", f"--kubeconfig={kubeconfig}"):
+            await until(lambda: len(pods()) == 2)
+            for number, pod in enumerate(pods(), 1):
+                binding = {"metadata": {"name": pod}, "target": {"name": kube.name}}
+                create(f"{kube.api}/pods/{pod}/binding", binding)
+                kube.set_pod(pod, f"10.0.0.{number}")
+            await until(are_found)
 
 
 async def test_command_of_the_pod_answers_its_probes(shop, port):

@@ -203,17 +203,18 @@ def test_repr():
 
 @pytest.mark.slow
 @pytest.mark.needs_ipv6
-async def test_example_finds_peers(erlang, server, epmd_port, nursery, tmp_path, monkeypatch):
-    """Both apps use loopback, the only address that the test machine is sure to have."""
-    for variable, value in (
-        ("FLY_PRIVATE_IP", "::1"),
-        ("CLUSTER_APPS", "my-snake,my-shop"),
-        ("RELEASE_COOKIE", COOKIE),
-    ):
+@pytest.mark.parametrize("apps", [["renamed"], ["my-snake", "my-gleam-app"]], ids=",".join)
+async def test_example_finds_peers(apps, erlang, server, nursery, tmp_path, monkeypatch):
+    """All machines use loopback, the only address that the test machine is sure to have."""
+    settings = (FOLDER / "fly.toml").read_text()
+    if len(apps) > 1:
+        settings = settings.replace("# CLUSTER_APPS", "CLUSTER_APPS")
+    from_fly = {"FLY_APP_NAME": apps[0], "FLY_PRIVATE_IP": "::1", "RELEASE_COOKIE": COOKIE}
+    for variable, value in (tomllib.loads(settings)["env"] | from_fly).items():
         monkeypatch.setenv(variable, value)
     replace_system_files(tmp_path, monkeypatch)
     monkeypatch.setattr(system, "PORT", server.port)
-    for app in ("my-snake", "my-shop"):
+    for app in apps:
         await server.set_records(f"{app}.internal", "::1")
     lines = []
 
@@ -221,9 +222,10 @@ async def test_example_finds_peers(erlang, server, epmd_port, nursery, tmp_path,
         lines.append(" ".join(map(str, words)))
 
     nursery.start_soon(runpy.run_path(str(FOLDER / "main.py"), {"print": note})["main"])
-    await until(lambda: lines == ["my-snake@::1 looks for fly('my-snake', 'my-shop')"])
+    await until(lambda: lines)
+    assert lines == [f"{apps[0]}@::1 looks for {fly(apps)!r}"]
     for image in (1, 2):
-        shop = f"my-shop-01JAB{image}@::1"
+        shop = f"{apps[-1]}-01JAB{image}@::1"
         async with open_beam(erlang, shop, cookie=COOKIE, flags=("-proto_dist", "inet6_tcp")):
             await until(lambda shop=shop: lines[-1] == f"up: {shop}")
         await until(lambda shop=shop: lines[-1] == f"down: {shop} (lost)")
@@ -237,15 +239,10 @@ def test_example_files_are_consistent():
     dockerfile = (FOLDER / "Dockerfile").read_text()
     main = (FOLDER / "main.py").read_text()
     assert (FOLDER / settings["build"]["dockerfile"]).is_file()
-    assert settings["app"] in settings["env"]["CLUSTER_APPS"].split(",")
-    for copied in re.findall(r"^COPY (\S+) ", dockerfile, re.MULTILINE):
-        assert (FOLDER / copied).is_file()
     # The program itself must receive the signal, and must have enough time to drain.
     assert ast.literal_eval(dockerfile.rpartition("CMD ")[2])[-1] == "main.py"
     assert settings["kill_signal"] == "SIGTERM"
     (grace,) = re.findall(r"drain\(grace=(\d+)\)", main)
     assert int(grace) < int(settings["kill_timeout"].removesuffix("s"))
-    for variable in settings["env"]:
-        assert f'"{variable}"' in main
     # A machine that was stopped for lack of traffic would drop out of the cluster.
     assert not {"http_service", "services"} & settings.keys()

@@ -1,8 +1,8 @@
 """A real Kubernetes API server for tests, with helpers that create pods, slices and roles in it.
 
 The tests start ``kube-apiserver`` and ``etcd`` from PATH, on loopback only. The server takes
-400 MB, so all workers share one and take turns with a file lock. There is no kubelet and there
-are no controllers: tests write the objects that those would write.
+400 MB, so all workers share one and take turns with a file lock. There is no kubelet, and most
+tests run no controllers: they write the objects that those would write.
 """
 
 import json

@@ -33,6 +33,7 @@ CONDA_PACKAGES = {
     "coredns": "coredns",
     "etcd": "etcd",
     "kube-apiserver": "kubernetes-server",
+    "kube-controller-manager": "kubernetes-server",
     "nomad": "nomad",
 }
 """The conda-forge package that provides each program."""
