@@ -39,6 +39,10 @@ MULTICAST_HINT = (
     "including those of most clouds, do not forward multicast. If this host has several "
     "interfaces, choose the one that leads to them with interface=. "
 )
+KUBERNETES_HINT = (
+    'A selector must match the labels of the Service, or with lookup="pods" those of the pods. '
+    "If pods become ready only once they have peers, set not_ready=. "
+)
 
 
 @dataclass(slots=True)
@@ -200,6 +204,7 @@ class Reporter:
 
         traits = traits_of(strategy)
         hint = MULTICAST_HINT if traits.uses_multicast else ""
+        hint += KUBERNETES_HINT if traits.uses_kubernetes else ""
         other_name = "friend" if local.basename != "friend" else "another"
         argument = "local-epmd" if traits.is_local_epmd else f"epmd:{local}"
         text = (

@@ -19,6 +19,7 @@ from barnacle_trio import (
     Status,
     epmd,
     gossip,
+    kubernetes,
     local_epmd,
     merge,
     open_barnacle,
@@ -454,12 +455,15 @@ def alone_warnings(caplog):
         (lambda: gossip(insecure=True), "do not forward multicast"),
         (lambda: gossip(insecure=True), "with interface="),
         (lambda: merge(epmd([A]), gossip(insecure=True)), "multicast"),
+        (lambda: kubernetes("app=shop"), "labels of the Service"),
+        (lambda: merge(epmd([A]), kubernetes("app=shop", watch=False)), "not_ready="),
     ],
 )
 async def test_alone_warning_is_logged_once(make_strategy, expected, caplog, autojump_clock):
     real = make_strategy()
     strategy = ScriptedStrategy([])  # It has the fields of the real one, but uses no network.
     strategy.uses_multicast = real.uses_multicast
+    strategy.uses_kubernetes = real.uses_kubernetes
     strategy.is_local_epmd = real.is_local_epmd
     async with open_world(strategy=strategy):
         await trio.sleep(4.9)
