@@ -1,4 +1,7 @@
 # Runs main.py several times, as one cluster. Consul is not needed. See "Nomad" in docs/guides/strategies.md.
+# Nomad disables the driver by default. Add this to the configuration of each Nomad client:
+#
+#   plugin "raw_exec" { config { enabled = true } }
 
 variable "python" {
   description = "A Python on the Nomad clients that has barnacle-trio installed"
