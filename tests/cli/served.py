@@ -7,6 +7,7 @@ import re
 import signal
 import threading
 import time
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date
@@ -125,6 +126,7 @@ async def signal_twice() -> None:
 
 @remote
 def terminate_child() -> int | None:
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded")
     child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
     child.start()
     child.terminate()
