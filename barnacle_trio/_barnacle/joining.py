@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sized
 from contextlib import asynccontextmanager, contextmanager
 
 import trio
@@ -35,9 +36,9 @@ class Joining:
         self._brief_deadline = math.inf
         self._ended = trio.Event()
         self.awaited = trio.Event()  # It is set by the first operation that waits.
-        # Trio runs tasks that wake up together in any order, so operations wait in line.
-        self._queue = trio.StrictFIFOLock()
-        self._brief_queue = trio.StrictFIFOLock()
+        self._queue: deque[trio.Event] = deque()
+        self.lookups: deque[trio.Event] = deque()  # These can be slow, so they queue apart.
+        self._queues_close_at = math.inf
 
     @property
     def is_active(self) -> bool:
@@ -62,24 +63,43 @@ class Joining:
     def end(self) -> None:
         self._ended.set()
 
+    def must_wait(self, queue: Sized = ()) -> bool:
+        """Return whether the caller has to wait for the join, or for the operations in a queue."""
+        # A strategy or a transport would wait for itself.
+        return (self.is_active or len(queue) > 0) and TRANSPORT.get() is None
+
     async def wait(self) -> None:
         """Wait until the node has joined. If it is not joining, this is not a checkpoint."""
-        if self.is_active:
-            async with self.turn():
+        if self.must_wait():
+            async with self.in_order(self._queue):
                 pass
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
-        """Like `wait`, but the next operation that has waited starts only after the block."""
-        if not self.is_active or _is_in_barnacle():
+    async def in_order(self, queue: deque[trio.Event]) -> AsyncIterator[None]:
+        """Like `wait`. The blocks then run concurrently, and exit in the order of their calls.
+
+        Without a queue, Trio would run the tasks that wake up together in any order.
+        """
+        # A steady load must not keep the queue alive for ever.
+        if not self.must_wait(queue) or trio.current_time() > self._queues_close_at:
             yield
             return
 
         self._hurry()
-        async with self._queue:
+        is_first = trio.Event()
+        queue.append(is_first)
+        queue[0].set()
+        try:
             await self._ended.wait()
+            self._queues_close_at = min(self._queues_close_at, trio.current_time() + BRIEF_TIMEOUT)
             self._check_open()
             yield
+            await is_first.wait()
+            self._check_open()
+        finally:
+            queue.remove(is_first)
+            if queue:
+                queue[0].set()
 
     async def wait_briefly(self, wait_for_peers: Callable[[], Awaitable[None]]) -> None:
         """Wait until the node has joined, and then call ``wait_for_peers``.
@@ -87,20 +107,16 @@ class Joining:
         While the node is joining, both together take at most `BRIEF_TIMEOUT`. Only the calls within
         that time after the first one wait for the join.
         """
-        # New calls must not overtake the queue, but a steady load must not keep it alive for ever.
-        has_queue = self._brief_queue.locked() and trio.current_time() < self._deadline
-        if not (self.is_active or has_queue) or _is_in_barnacle():
+        if not self.must_wait():
             await wait_for_peers()
             return
 
         self._hurry()
-        deadline = trio.current_time() + BRIEF_TIMEOUT
-        self._brief_deadline = min(self._brief_deadline, deadline)
-        async with self._brief_queue:
+        with trio.move_on_after(BRIEF_TIMEOUT) as scope:
+            self._brief_deadline = min(self._brief_deadline, scope.deadline)
             with trio.move_on_at(self._brief_deadline):
                 await self._ended.wait()
-            with trio.move_on_at(deadline):
-                await wait_for_peers()
+            await wait_for_peers()
         self._check_open()
 
     def _hurry(self) -> None:
@@ -108,8 +124,3 @@ class Joining:
             self.awaited.set()
             for hurry in self._barnacles:
                 hurry()
-
-
-def _is_in_barnacle() -> bool:
-    """Return whether the caller is a strategy or a transport, which would wait for itself."""
-    return TRANSPORT.get() is not None

@@ -87,7 +87,7 @@ class GlobalNames(Protocol):
 
     async def locate(self, name: GlobalName) -> Pid:
         """Return the process that has a global name, or raise `ProcessDown` if there is none."""
-        async with self._joining.turn():  # Concurrent lookups would reorder the waiting messages.
+        async with self._joining.in_order(self._joining.lookups):
             pid = await self.whereis(name.name)
         if pid is None:
             raise ProcessDown(NOPROC, f"the process with the global name {safe_repr(name.name)}")

@@ -102,6 +102,7 @@ class Singletons:
             # After a random delay, most standby nodes find that another node has already registered
             # the name, and so do not need to take the names lock.
             await trio.sleep(REGISTER_JITTER * random.random())
+            await self._joining.wait()  # A sibling task may have started the barnacle meanwhile.
 
             with self._messaging.open_inbox(None, max_length=0) as inbox:
                 try:

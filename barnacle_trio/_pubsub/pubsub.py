@@ -8,11 +8,14 @@ adapters, each in its own group.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
+import outcome
 import trio
 
 from barnacle_trio._compat import pickle_by_name
@@ -93,12 +96,22 @@ class _Subscription:
             self.channel.send_nowait(MissedMessages(count))
 
 
+@dataclass(slots=True, eq=False)
+class _WaitingBroadcast:
+    send: Callable[[list[Pid]], list[Pid]]
+    result: outcome.Outcome[list[Pid]] | None = None
+
+
 class PubSub:
     """This node's handle on a `Phoenix.PubSub`. Created by `open_pubsub`."""
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = name
         self._node = node
+        self._joining = runtime_of(node).joining
+        self._waiting: deque[_WaitingBroadcast] = deque()
+        # Every node has an adapter in the first group, whatever its pool size.
+        self._first_group = Atom(_group_name(name, 1))
         self._subscriptions: dict[str, list[_Subscription]] = {}
         self._log = RateLimitedLogger(logger)
         self._nursery: trio.Nursery | None = None  # `open_pubsub` sets it.
@@ -176,7 +189,7 @@ class PubSub:
             await trio.lowlevel.checkpoint()
             self._deliver_local(topic, message, _TO_SUBSCRIBERS)
             return
-        adapter = Atom(_group_name(self.name, 1)), node_name
+        adapter = self._first_group, node_name
         await self._node.send(adapter, (_FORWARD, topic, message, _TO_SUBSCRIBERS))
 
     async def broadcast_event(self, topic: str, event: str, payload: Any) -> None:
@@ -203,8 +216,37 @@ class PubSub:
         await self._send_to_all(topic, struct, _TO_CHANNELS)
 
     async def _send_to_all(self, topic: str, term: Any, dispatcher: Atom) -> None:
-        # Every node has an adapter in the first group, whatever its pool size.
-        members = await self._node.group_members(SCOPE, Atom(_group_name(self.name, 1)))
+        if self._joining.must_wait(self._waiting):
+            blocked = await self._send_in_order(partial(self._send_nowait, topic, term, dispatcher))
+        else:
+            members = await self._node.group_members(SCOPE, self._first_group)
+            blocked = self._send_nowait(topic, term, dispatcher, members)
+
+        if blocked:
+            async with trio.open_nursery() as nursery:
+                for member in blocked:
+                    nursery.start_soon(self._send, member, (_FORWARD, topic, term, dispatcher))
+
+    @trio.lowlevel.enable_ki_protection  # It acts for other tasks.
+    async def _send_in_order(self, send: Callable[[list[Pid]], list[Pid]]) -> list[Pid]:
+        """Wait for the adapters. Tasks wake up in any order, so send earlier broadcasts first."""
+        broadcast = _WaitingBroadcast(send)
+        self._waiting.append(broadcast)
+        try:
+            members = await self._node.group_members(SCOPE, self._first_group)
+            while broadcast.result is None:
+                self._check_open()
+                oldest = self._waiting.popleft()
+                oldest.result = outcome.capture(oldest.send, members)
+            return broadcast.result.unwrap()
+        finally:
+            if broadcast.result is None:
+                self._waiting.remove(broadcast)
+
+    def _send_nowait(
+        self, topic: str, term: Any, dispatcher: Atom, members: list[Pid]
+    ) -> list[Pid]:
+        """Send to local subscribers and remote adapters. Return those whose queue is full."""
         remote = [member for member in members if member.node.name != self._node.name]
         message = _FORWARD, topic, term, dispatcher
 
@@ -216,14 +258,11 @@ class PubSub:
                 blocked.append(member)
         self._deliver_local(topic, term, dispatcher)
 
-        if not remote and runtime_of(self._node).joining.is_active:
+        if not remote and self._joining.is_active:
             self._warn_joining()
         elif not remote:
             self._warn_no_peers()
-        if blocked:
-            async with trio.open_nursery() as nursery:
-                for member in blocked:
-                    nursery.start_soon(self._send, member, message)
+        return blocked
 
     def _warn_joining(self) -> None:
         if not self._warned_joining:
@@ -259,6 +298,9 @@ class PubSub:
     def _check(self, topic: object) -> None:
         if not isinstance(topic, str):
             raise ConfigurationError(f"topic must be a str, got {safe_repr(topic)}")
+        self._check_open()
+
+    def _check_open(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError("the pubsub was closed")
 

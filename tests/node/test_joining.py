@@ -12,6 +12,7 @@ import trio.testing
 from barnacle_trio import (
     Atom,
     DiscoveryError,
+    EncodeError,
     GlobalName,
     aio,
     custom_transport,
@@ -20,6 +21,7 @@ from barnacle_trio import (
     open_barnacle,
     open_pubsub,
     remote,
+    serve_barnacle,
 )
 from barnacle_trio.testing import MemoryNetwork
 
@@ -134,14 +136,22 @@ async def test_names_of_the_cluster_are_known(autojump_clock, old, open_new, ope
                     assert len(mailbox) == 0
 
 
+async def start_across_the_join(nursery, node, send, dest):
+    """Send 60 numbers, each in its own task. The last ones start just after the node has joined."""
+    for number in range(60):
+        if number == 50:
+            await node._runtime.joining.wait()
+        nursery.start_soon(send, dest, number)
+        for _ in range(2):
+            await trio.lowlevel.checkpoint()
+
+
 async def test_waiting_messages_keep_their_order(autojump_clock, old, open_new, nursery):
     async with old[0].open_mailbox() as owner:
         await old[0].register_name(NAME, owner)
         async with open_new() as node:
-            for number in range(20):
-                nursery.start_soon(node.send, GlobalName(NAME), number)
-                await trio.sleep(0.01)
-            assert [await owner.receive() for _ in range(20)] == [*range(20)]
+            await start_across_the_join(nursery, node, node.send, GlobalName(NAME))
+            assert [await owner.receive() for _ in range(60)] == [*range(60)]
 
 
 async def test_broadcasts_keep_their_order(autojump_clock, old, open_new, nursery):
@@ -151,13 +161,69 @@ async def test_broadcasts_keep_their_order(autojump_clock, old, open_new, nurser
         open_new() as node,
         open_pubsub(node, "App") as pubsub,
     ):
-        for number in range(60):  # Half of them start while the others leave the queue.
-            nursery.start_soon(pubsub.broadcast, "t", number)
-            await trio.sleep(0.01 if number < 30 else 0)
-            for _ in range(2):
-                await trio.lowlevel.checkpoint()
+        await start_across_the_join(nursery, node, pubsub.broadcast, "t")
         await trio.sleep(1)
         assert unread(messages) == [*range(60)]
+
+
+async def test_waiting_lookups_run_concurrently(autojump_clock, old, open_new, monkeypatch):
+    async def whereis_slowly(_name):
+        await trio.sleep(1)
+        return owner.pid
+
+    async with old[0].open_mailbox() as owner, open_new() as node:
+        monkeypatch.setattr(node._runtime.cluster.names, "whereis", whereis_slowly)
+        with trio.fail_after(1.5):
+            async with trio.open_nursery() as nursery:
+                for number in range(5):
+                    nursery.start_soon(node.send, GlobalName(NAME), number)
+                await trio.sleep(0.1)
+                assert await seconds_for(is_free, node) == 0.2
+
+
+async def test_waiting_broadcasts_go_out_together_but_fail_alone(autojump_clock, new):
+    async def cancelled():
+        with trio.move_on_after(0.1):
+            await pubsub.broadcast("t", -1)
+
+    async def invalid():
+        with pytest.raises(EncodeError):
+            await pubsub.broadcast("t", object())
+
+    async with (
+        open_barnacle(slow([]), new),
+        open_pubsub(new, "App") as pubsub,
+        pubsub.subscribe("t") as messages,
+        trio.open_nursery() as nursery,
+    ):
+        for task in cancelled, invalid, *[partial(pubsub.broadcast, "t", 1)] * 50:
+            nursery.start_soon(task)
+        # One at a time, they would take far more than their second on a busy event loop.
+        assert [await messages.receive(), *unread(messages)] == [1] * 50
+
+
+async def test_singleton_beside_a_starting_barnacle_stands_by(autojump_clock, old, new, nursery):
+    async def job(name):
+        jobs.append(name)
+        await trio.sleep_forever()
+
+    jobs = []
+    nursery.start_soon(old[0].run_singleton, NAME, partial(job, "old"))
+    await trio.sleep(1)
+    nursery.start_soon(serve_barnacle, slow(OLD), new)
+    nursery.start_soon(new.run_singleton, NAME, partial(job, "new"))
+    await trio.sleep(5)
+    assert jobs == ["old"]
+
+
+async def test_round_that_replies_have_started_is_awaited(autojump_clock, old, new):
+    async def strategy(_local):
+        await trio.sleep(2)
+        return next(results, OLD)
+
+    results = iter([[]])
+    async with old[0].lock("migrate"), open_barnacle(announcing(strategy), new, poll_interval=1):
+        assert not await is_free(new)
 
 
 async def test_waiting_locks_keep_their_order(autojump_clock, new):
