@@ -36,7 +36,7 @@ MAX_KEEPALIVE_TIME = 60.0
 SUSPENDED_THRESHOLD = 5.0
 # Seconds between two checks by the watchdog thread.
 CHECK_INTERVAL = 0.5
-MAX_INNER_FRAMES = 3
+MAX_INNER_FRAMES = 4
 
 
 class LoopStall(NamedTuple):
@@ -153,5 +153,5 @@ def _describe_stack(thread: int, loop_lines: set[tuple[CodeType, int]]) -> str:
     inner, outer = frames[:MAX_INNER_FRAMES], frames[MAX_INNER_FRAMES:]
     lines = [f"{f.f_code.co_qualname} ({f.f_code.co_filename}:{line})" for f, line in inner]
     if own_line := describe_line(StackSummary.extract(reversed(outer), lookup_lines=False)):
-        lines.append(own_line)  # It may be far from the inner frames, if they are a library's.
+        lines[-1] += f", within {own_line}"  # The inner frames may all be a library's.
     return ", called by ".join(lines) or "a library or a lack of CPU time"

@@ -15,6 +15,8 @@ MAX_FRAMES = 30
 FRAMEWORK_PACKAGES = {"trio", "outcome", "asyncio", "barnacle_trio"}
 # Nor are those in which a call waits for its worker process.
 _MACHINERY = {*FRAMEWORK_PACKAGES, "contextlib", "trio_parallel"}
+# `sysconfig` imports a module on first use, which could fail in the watchdog's thread.
+_LIBRARIES = ("<frozen ", *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
 
 # The attributes with the frame of an awaitable, and with the awaitable for which it waits.
 _FRAME_ATTRIBUTES = {"cr_frame": "cr_await", "ag_frame": "ag_await", "gi_frame": "gi_yieldfrom"}
@@ -57,8 +59,7 @@ def describe_line(stack: StackSummary) -> str | None:
     if not stack:
         return None
 
-    libraries = ("<frozen ", *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
-    own_frames = (frame for frame in reversed(stack) if not frame.filename.startswith(libraries))
+    own_frames = (frame for frame in reversed(stack) if not frame.filename.startswith(_LIBRARIES))
     frame = next(own_frames, stack[0])
     return f"{frame.name} ({frame.filename}:{frame.lineno})"
 

@@ -143,7 +143,7 @@ async def test_user_function_is_named_behind_library_frames(caplog):
         copy.deepcopy([[[Model()]]])
 
     load_model()
-    assert "called by load_model (" in caplog.text
+    assert "within load_model (" in caplog.text
     assert "asyncio.to_thread" in caplog.text
 
 
