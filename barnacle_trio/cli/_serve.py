@@ -16,6 +16,7 @@ import trio
 from cyclopts import Parameter
 
 from barnacle_trio import ConfigurationError
+from barnacle_trio._platform.processes import after_fork_in_child
 from barnacle_trio._util.environment import read_variable
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.blocking._hosts import green_thread_library
@@ -142,16 +143,22 @@ def _run_on_asyncio(program: UserProgram, settings: WorkerSettings) -> None:
     from barnacle_trio import aio
     from barnacle_trio.aio._guest import open_guest
 
+    def discard_wakeups() -> None:
+        with suppress(BlockingIOError):  # A nested event loop may have read them.
+            reader.recv(4096)
+
     async def main() -> None:
         with suppress(NotImplementedError):  # Windows' loop has a wake-up descriptor of its own.
-            asyncio.get_running_loop().add_reader(reader, reader.recv, 1)
+            asyncio.get_running_loop().add_reader(reader, discard_wakeups)
         async with open_guest() as guest:
             await aio.run(run_worker, program, settings, guest)
 
     # Without this descriptor, a signal's handler may not run until something else wakes the loop.
     reader, writer = socket.socketpair()
     with reader, writer:
+        reader.setblocking(False)
         writer.setblocking(False)
+        after_fork_in_child(lambda: signal.set_wakeup_fd(-1))
         signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
         try:
             asyncio.run(main())
