@@ -99,6 +99,7 @@ def test_defaults_from_environment_and_service(tmp_path, monkeypatch):
         ("port=5432;password=sesame", "separate DSN parameters with spaces"),
         ("sslmode=require&password=sesame", "separate DSN parameters with spaces"),
         ("postgresql://me:sesame@h/db?options=-csearch_path=shop", "%3D for ="),
+        ("host=h;password=open sesame=1", "password"),
         (None, "expected a string, got NoneType"),
         (b"postgresql://me:sesame@h/db", "expected a string, got bytes"),
         ("sslmode=on password=sesame", "verify-full"),
