@@ -64,7 +64,7 @@ def input_builder(fields: Mapping[str, Any], config: Mapping[str, Any]) -> Calla
             if generator and (given is None or field.alias_priority == 1):
                 given = _generate_alias(generator, name)
             aliases = getattr(given, "choices", [given or name])
-            alias = next((alias for alias in aliases if isinstance(alias, str)), aliases[0])
+            alias = min(aliases, key=lambda alias: len(getattr(alias, "path", ())))
             paths[name] = getattr(alias, "path", [alias])
 
     def build(values: dict[str, Any]) -> dict[str, Any]:

@@ -386,6 +386,17 @@ def test_pydantic_dataclass_with_alias_paths():
     assert_arrives(Query(page={"size": 50, "ids": [1, 2]}, ids=[3, 4]), Query)
 
 
+def test_shortest_alias_path_is_used():
+    choices = pydantic.AliasChoices(pydantic.AliasPath("page", "size"), pydantic.AliasPath("size"))
+
+    @pydantic.dataclasses.dataclass
+    class Query:
+        page: dict[str, int]
+        size: int = pydantic.Field(validation_alias=choices)
+
+    assert_arrives(Query(page={}, size=2), Query)
+
+
 def test_alias_path_into_another_field():
     @pydantic.dataclasses.dataclass
     class Query:
