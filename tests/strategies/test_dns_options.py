@@ -161,6 +161,15 @@ async def test_fallback_when_edns_is_dropped(settings, conf, virtual_clock):
         assert kind_and_hosts(await ask(by_dns("app.test"))) == FOUND
 
 
+async def test_timeout_does_not_delay_the_fallback_from_edns(conf, virtual_clock):
+    def drop_edns_and_first_second(query, tcp):
+        return Server(silent=query.edns >= 0 or trio.current_time() < 0.9)(query, tcp)
+
+    await trio.Path(conf).write_text("search a b c\noptions ndots:5\n")
+    async with open_scripted_dns(drop_edns_and_first_second) as system.PORT:
+        assert kind_and_hosts(await ask(by_dns("app.test"))) == FOUND
+
+
 async def test_one_lost_packet_keeps_edns(virtual_clock):
     versions = []
 
