@@ -519,7 +519,8 @@ async def run_pytest(example):
 
 async def run_drain(example):
     async with example.start() as running:
-        await running.line()
+        for _ in example.program.output.partition("SIGTERM")[0].splitlines():
+            await running.line()
         await wait_for_signal_handler(running.process, signal.SIGTERM)
         result = await running.end()
     assert_success(result, example.program.output.replace("4242", str(running.process.pid)))
