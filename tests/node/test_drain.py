@@ -443,3 +443,15 @@ async def test_closing_warns_of_unsent_data_unless_the_peer_is_down(
 
     pattern = rf"\[{A}\] .* \d+ bytes unsent.* drain\(\)"
     assert len(re.findall(pattern, caplog.text)) == warnings
+
+
+async def test_frames_after_a_successful_flush_cause_no_warning(autojump_clock, network, caplog):
+    async def flush_and_send():
+        await flush()
+        writer.send_tick()  # Other tasks may send while this one waits to be scheduled.
+
+    async with network.open_node(A), network.open_node(B) as b:
+        await b.connect(A)
+        writer = b._runtime.peers.get(A).writer
+        flush, writer.flush = writer.flush, flush_and_send
+    assert "unsent" not in caplog.text
