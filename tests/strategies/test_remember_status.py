@@ -48,7 +48,7 @@ WORKING = {
 
 
 @pytest.fixture
-async def status_after(autojump_clock, network, tmp_path):
+async def status_after(network, tmp_path):
     async def status_after(*later_answers, wrap=FAILING["plain"]):
         strategy = wrap(remember(ScriptedStrategy([B], *later_answers), tmp_path / "nodes.json"))
         async with (
@@ -58,14 +58,17 @@ async def status_after(autojump_clock, network, tmp_path):
             open_barnacle(strategy, node, poll_interval=30) as barnacle,
         ):
             await trio.sleep(400)
-            assert (await barnacle.refresh()).discovered == node.nodes.value != set()
+            [peer, *_] = node.nodes.value
+            await node.disconnect(peer)
+            await barnacle.refresh()
+            assert peer in node.nodes.value  # Remembered nodes are still dialled.
             return node.status()
 
     return status_after
 
 
 @pytest.mark.parametrize("wrapper", FAILING)
-async def test_outage_is_reported(status_after, wrapper):
+async def test_outage_is_reported(autojump_clock, status_after, wrapper):
     status = await status_after(DOWN, wrap=FAILING[wrapper])
     assert status.headline.text == "Discovery is failing"
     assert status.barnacles[0].discovery.answer == "partial"
@@ -73,10 +76,10 @@ async def test_outage_is_reported(status_after, wrapper):
 
 
 @pytest.mark.parametrize("wrapper", WORKING)
-async def test_node_from_another_source_is_a_success(status_after, wrapper):
+async def test_node_from_another_source_is_a_success(autojump_clock, status_after, wrapper):
     assert (await status_after(DOWN, wrap=WORKING[wrapper])).headline.level == "whole"
 
 
 @pytest.mark.parametrize("answer", [[B], DiscoveryError("half", partial=[B])], ids=repr)
-async def test_node_from_the_source_ends_the_outage(status_after, answer):
+async def test_node_from_the_source_ends_the_outage(autojump_clock, status_after, answer):
     assert (await status_after(DOWN, answer)).headline.level == "whole"
