@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import pytest
+import trio
 
 from barnacle_trio import (
     Atom,
@@ -437,3 +438,34 @@ async def test_lookup_while_beam_joins():
             assert await guest.whereis_name(X) == box.pid
             async with guest.open_mailbox() as other:
                 assert not await guest.register_name(X, other)
+
+
+@pytest.mark.slow
+async def test_member_that_starts_during_a_drain_runs_no_second_job(beam, nursery, monkeypatch):
+    async def old_job():
+        events.append("old starts")
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(3)
+            events.append("old ends")
+
+    async def new_job():
+        events.append("new starts")
+
+    events = []
+    async with open_local_member("old") as old, open_local_member("new") as new:
+        await old.connect(beam.name)
+        await wait_until_synced([old, beam])
+        nursery.start_soon(old.run_singleton, X, old_job)
+        await until(lambda: events)
+        nursery.start_soon(old.drain)
+        await until(lambda: old._runtime.cluster.work.stopped)
+
+        # The merge, which introduces the old member, must end after the registration has begun.
+        monkeypatch.setattr("barnacle_trio._global.singletons.REGISTER_JITTER", 0)
+        await new.connect(beam.name)
+        nursery.start_soon(new.run_singleton, X, new_job)
+        await until(lambda: len(events) == 3)
+    assert events == ["old starts", "old ends", "new starts"]

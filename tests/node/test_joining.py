@@ -14,6 +14,7 @@ from barnacle_trio import (
     DiscoveryError,
     EncodeError,
     GlobalName,
+    ProcessDown,
     aio,
     custom_transport,
     epmd,
@@ -342,6 +343,110 @@ def test_asyncio_program_waits_but_its_strategy_does_not():
             assert not await is_free(node)
 
     asyncio.run(main())
+
+
+# -- A node's own names ----------------------------------------------------------------------------
+
+
+async def echo(value):
+    return value
+
+
+async def test_call_does_not_overtake_own_singleton(autojump_clock, old, open_new, nursery):
+    async with open_new() as node:
+        nursery.start_soon(node.serve_singleton, NAME, echo)
+        await trio.sleep(0.1)
+        assert await node.call(GlobalName(NAME), 1) == 1
+
+
+@pytest.mark.parametrize("owner", ["process", "job"])
+@pytest.mark.parametrize("lookup", ["whereis", "monitor", "just after the join"])
+async def test_lookup_does_not_overtake_own_name(autojump_clock, new, nursery, owner, lookup):
+    async with open_barnacle(slow([]), new), new.open_mailbox() as mailbox:
+        if owner == "job":
+            nursery.start_soon(new.run_singleton, NAME, trio.sleep_forever)
+        else:
+            nursery.start_soon(new.register_name, NAME, mailbox)
+        await trio.sleep(0.1)
+
+        if lookup == "just after the join":
+            await new._runtime.joining.wait()
+        if lookup == "monitor":
+            mailbox.monitor(GlobalName(NAME))
+            await trio.sleep(5)
+            assert len(mailbox) == 0
+        else:
+            assert await new.whereis_name(NAME) is not None
+
+
+async def test_standby_singleton_delays_only_early_lookups_of_its_name(
+    autojump_clock, old, new, nursery
+):
+    async def call_in_vain():
+        with pytest.raises(ProcessDown):
+            await new.call(GlobalName(NAME), 1)
+
+    await nursery.start(old[0].serve_singleton, "other", echo)
+    async with open_barnacle(slow(OLD, 1), new):
+        nursery.start_soon(partial(new.serve_singleton, NAME, echo, at_least=9))
+        await trio.sleep(0.1)
+        with trio.fail_after(2.5):
+            async with trio.open_nursery() as calls:
+                calls.start_soon(call_in_vain)
+                await trio.sleep(0.1)
+                assert await seconds_for(new.call, GlobalName("other"), 1) < 1.5
+        assert await seconds_for(call_in_vain) == 0
+
+
+# -- A drain during the join -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("drained", ["barnacle", "node"])
+async def test_drain_does_not_start_waiting_work(autojump_clock, old, new, drained):
+    async def work():
+        pytest.fail("no peer was asked")
+
+    async def take_lock():
+        with pytest.raises(trio.ClosedResourceError):
+            async with new.lock("migrate"):
+                await work()
+
+    strategy = slow(OLD)
+    strategy.leave = slow(None)
+    with new.expose({("test", "sleep"): trio.sleep}):
+        async with (
+            old[0].lock("migrate"),
+            open_barnacle(strategy, new) as barnacle,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.start_soon(take_lock)
+            nursery.start_soon(new.run_singleton, NAME, work)
+            nursery.start_soon(new.rpc, NEW, "test", "sleep", 1)  # The drain waits for this.
+            await trio.sleep(0.1)
+            await (barnacle if drained == "barnacle" else new).drain()
+
+
+async def test_leaving_strategy_does_not_wait_for_the_join(autojump_clock, new):
+    async def leave(_local):
+        results.append(await is_free(new))
+
+    results = []
+    strategy = slow([])
+    strategy.leave = leave
+    async with open_barnacle(strategy, new) as barnacle:
+        assert await seconds_for(barnacle.drain) == 0
+    assert results == [True]
+
+
+async def test_served_call_can_lock_during_the_drain(autojump_clock, old, new, nursery):
+    async def try_lock():
+        nursery.start_soon(barnacle.drain)
+        return await is_free(new)
+
+    await nursery.start(new.serve, reload.implement(try_lock))
+    async with open_barnacle(epmd([*OLD, DEAD]), new) as barnacle:
+        await barnacle.wait_for_nodes(3)
+        assert await old[0].run(reload.options(node=NEW))
 
 
 # -- The limits of the wait ------------------------------------------------------------------------
