@@ -1,0 +1,182 @@
+"""The remedies at the top of docs/guides/global.md give one owner."""
+
+import asyncio
+import re
+import threading
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+
+import pytest
+import trio
+
+from barnacle_trio import DiscoveryError, aio, open_barnacle
+from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy
+from tests.lab.network import open_lan
+from tests.support.beam import unique
+from tests.support.cli_lab import command, environ, output, serving
+from tests.support.pages import PAGES
+from tests.support.process import ROOT, run_program
+from tests.support.programs import require_program
+
+pytestmark = pytest.mark.real_time
+
+OLD, NEW = "old@host", "new@host"
+
+SHOP = """
+import time, trio
+from barnacle_trio import current_node, remote
+
+@remote
+async def bill(peers: int) -> None:
+    await current_node().nodes.wait_value(lambda nodes: len(nodes) >= peers)
+    async with current_node().lock("invoices"):
+        start = time.monotonic()
+        await trio.sleep(2)
+        print("held", start, time.monotonic(), flush=True)
+"""
+
+
+def expression(start, **names):
+    """Return the value of the guide's `await ...` expression that begins with ``start``."""
+    [code] = re.findall(rf"`await ({re.escape(start)}.*?)`", PAGES["docs/guides/global.md"])
+    return eval(code, {"aio": aio, "trio": trio, **names})  # noqa: S307 - our own manual
+
+
+async def own(node, kind, job, **options):
+    if kind == "singleton":
+        await node.run_singleton("reports", job, **options)
+    else:
+        with suppress(trio.ClosedResourceError):
+            async with node.lock("reports"):
+                await job()
+
+
+@pytest.mark.parametrize("kind", ["lock", "singleton"])
+@pytest.mark.parametrize("first_round", [[OLD], [], DiscoveryError("down")], ids=repr)
+async def test_single_replica_is_replaced(autojump_clock, network, nursery, kind, first_round):
+    async def job(name):
+        events.append(f"{name} starts")
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(2)
+            events.append(f"{name} ends")
+
+    events = []
+    async with (
+        network.open_node(OLD, member=True) as old,
+        network.open_node(NEW, member=True) as new,
+    ):
+        nursery.start_soon(own, old, kind, partial(job, "old"))
+        await trio.sleep(1)
+        async with open_barnacle(ScriptedStrategy(first_round, [OLD]), new) as barnacle:
+            await expression("barnacle.wait_for_nodes", barnacle=barnacle, n=1)
+            nursery.start_soon(own, new, kind, partial(job, "new"))
+            await old.drain()
+            await trio.sleep(15)
+            assert events == ["old starts", "old ends", "new starts"]
+
+
+async def test_at_least_covers_a_failed_first_round(autojump_clock, network, nursery):
+    async def job():
+        jobs.append(trio.current_time())
+        await trio.sleep_forever()
+
+    jobs = []
+    async with AsyncExitStack() as stack:
+        for name in OLD, NEW:
+            node = await stack.enter_async_context(network.open_node(name, member=True))
+            strategy = ScriptedStrategy(DiscoveryError("down"), [OLD, NEW])
+            await stack.enter_async_context(open_barnacle(strategy, node))
+            nursery.start_soon(partial(own, node, "singleton", job, at_least=2))
+        await trio.sleep(30)
+        assert len(jobs) == 1
+
+
+@pytest.mark.parametrize("kind", ["lock", "singleton"])
+def test_next_owner_waits_for_the_thread(kind):
+    events = []
+    has_started = threading.Event()
+    is_replaced = threading.Event()
+
+    def work():
+        has_started.set()
+        is_replaced.wait(1)
+        events.append("old ends")
+
+    async def old_job():
+        while True:
+            await expression("aio.run", work=work)
+
+    async def new_job():
+        events.append("new starts")
+        is_replaced.set()
+
+    async def main():
+        network = MemoryNetwork()
+        wrap = aio.in_asyncio if kind == "singleton" else lambda job: job
+        async with (
+            network.open_node(OLD, member=True) as old,
+            network.open_node(NEW, member=True) as new,
+            asyncio.TaskGroup() as tasks,
+        ):
+            await new.connect(OLD)
+            tasks.create_task(own(old, kind, wrap(old_job)))
+            await asyncio.to_thread(has_started.wait)
+            tasks.create_task(own(new, kind, wrap(new_job)))
+            await old.drain()
+
+    asyncio.run(main())
+    assert events[-2:] == ["old ends", "new starts"]
+
+
+@pytest.mark.slow
+@pytest.mark.needs_hosts
+@pytest.mark.parametrize("has_strategy", [False, True])
+async def test_workers_on_two_hosts_take_turns_or_warn(tmp_path, has_strategy):
+    [strategy] = re.findall(r"`--strategy (dns:\S+)`", PAGES["docs/guides/operations.md"])
+    flags = ["--strategy", strategy] if has_strategy else []
+    env = environ(BARNACLE_COOKIE="5f" * 32, PYTHONPATH=str(ROOT))
+    (tmp_path / "shop.py").write_text(SHOP)
+
+    async def start(host, *words):
+        # `ip netns exec` gives each program a mount namespace of its own.
+        script = 'mount --bind resolv.conf /etc/resolv.conf && exec "$@"'
+        program = run_program(
+            *host.command("sh", "-c", script, "sh", *words), cwd=tmp_path, env=env
+        )
+        return await stack.enter_async_context(program)
+
+    async with AsyncExitStack() as stack:
+        lan = stack.enter_context(open_lan(["one", "two"]))
+        names = {host: f"shop@{host.address}" for host in lan.hosts.values()}
+        (tmp_path / "resolv.conf").write_text(f"nameserver {lan['one'].address}\nsearch test\n")
+        records = [f"--host-record=shop.test,{host.address}" for host in names]
+        options = ("--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--local=/#/")
+        await start(lan["one"], require_program("dnsmasq"), *options, *records)
+
+        workers = []
+        for host, name in names.items():
+            workers.append(await start(host, *command("serve", "shop", "--name", name, *flags)))
+            await workers[-1].line(" serves ")
+        for host, name in [*names.items()] * 2:
+            await start(host, *command("call", "bill", int(has_strategy), "--node", name))
+
+        lines = [await worker.line("held") for worker in workers * 2]
+        logs = [(await worker.end()).err for worker in workers]
+
+    warnings = [log.count("start all workers with --strategy") for log in logs]
+    assert warnings == ([0, 0] if has_strategy else [1, 1])
+    if has_strategy:
+        periods = sorted([*map(float, line.split()[1:])] for line in lines)
+        times = [time for period in periods for time in period]
+        assert times == sorted(times)
+
+
+async def test_worker_on_loopback_does_not_warn(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP.replace("sleep(2)", "sleep(0)"))
+    async with serving("shop", "--name", unique("shop", "localhost"), cwd=tmp_path) as worker:
+        await output("call", "bill", 0, "--node", worker.name)
+        await worker.line("held")
+        assert "--strategy" not in (await worker.end()).err
