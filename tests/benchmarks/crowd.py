@@ -4,7 +4,6 @@ import json
 import math
 import os
 import re
-import resource
 import sys
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -13,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from tests.benchmarks.quota import limit_cpu
+from tests.benchmarks.quota import cpu_seconds, limit_cpu
 from tests.benchmarks.tables import median, print_table
 from tests.support.beam import COOKIE
 from tests.support.cluster_history import History
@@ -51,12 +50,6 @@ KINDS = {
 """For each kind of cluster: the function that builds a command line, and whether epmd runs."""
 
 
-def children_cpu_seconds():
-    """Return the CPU time of all child processes that have exited."""
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
-
-
 async def run_cluster(command, size, *, with_epmd, share):
     """Run ``size`` processes until they form a full mesh or `MESH_TIMEOUT` expires.
 
@@ -83,7 +76,6 @@ async def run_cluster(command, size, *, with_epmd, share):
 
         if with_epmd:
             await stack.enter_async_context(real_epmd(port))
-        before = children_cpu_seconds()
         started_at = history.now
 
         async with AsyncExitStack() as running:
@@ -104,7 +96,10 @@ async def run_cluster(command, size, *, with_epmd, share):
             with trio.move_on_after(MESH_TIMEOUT) as scope:
                 await history.until(lambda: connections() == pairs, math.inf, "a full mesh")
 
-            elapsed = math.inf if scope.cancelled_caught else history.now - started_at
+            duration = history.now - started_at
+            elapsed = math.inf if scope.cancelled_caught else duration
+            alive = [peer.process for peer in peers if peer.process.returncode is None]
+            cpu = sum(cpu_seconds(process.pid) for process in alive)
             nursery.cancel_scope.cancel("the run is over")
             connected = connections()
             starts = {event.node: event.at - started_at for event in history.since(0, "start")}
@@ -114,13 +109,11 @@ async def run_cluster(command, size, *, with_epmd, share):
             downs = len(history.since(0, "down"))
             lines = [line for peer in peers for line in (*peer.lines, *peer.err.splitlines())]
 
-        cpu = children_cpu_seconds() - before
-
     figures = (
         f"{elapsed:.1f}" if elapsed < math.inf else f"{connected}/{pairs}",
         f"{max(starts.values()):.1f}" if len(starts) == size else "-",
         round(cpu),
-        f"{cpu / min(elapsed, MESH_TIMEOUT):.1f}",
+        f"{cpu / duration:.1f}",
         failed,
         downs,
     )

@@ -12,6 +12,12 @@ BURST_SECONDS = 0.1
 """For how long a process may accumulate unused CPU time, like the period of a cgroup."""
 
 
+def cpu_seconds(pid):
+    """Return the CPU time that a process has used so far. Raise `OSError` if it is gone."""
+    # This is the process's CPU clock, as clock_getcpuclockid() computes it.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 async def limit_cpu(pids, share):
     """Limit each process to ``share`` of one core with SIGSTOP and SIGCONT, until cancelled.
 
@@ -30,8 +36,7 @@ async def limit_cpu(pids, share):
 
         for pid in pids:
             with suppress(OSError):  # The process has exited.
-                # This is the process's CPU clock, as clock_getcpuclockid() computes it.
-                now = time.clock_gettime(~pid << 3 | 2)
+                now = cpu_seconds(pid)
                 budget[pid] = (
                     min(BURST_SECONDS * share, budget[pid] + elapsed * share) - now + used[pid]
                 )
