@@ -279,7 +279,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 13
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 14
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 
