@@ -259,6 +259,24 @@ async def test_malformed_message_disconnects(a, b, autojump_clock, caplog):
         assert await lookup_on(X, a, b) == {None}
 
 
+async def test_expelled_member_rejoins_if_reporter_is_reachable(autojump_clock):
+    async with open_memory_nodes(A, B, C, member=True) as (a, b, c), a.open_mailbox() as box:
+        await a.connect(B)
+        await a.connect(C)
+        await trio.sleep(1)
+
+        # C reports that it has lost A, as a BEAM node would.
+        report = (Atom("lost_connection"), Atom(C), 1, 1, Atom(A))
+        await c.send((GLOBAL_NAME_SERVER, B), report)
+        await trio.sleep(30)
+
+        events = {entry.event for entry in a.status().events}
+        assert "expelled" in events
+        assert "apart" not in events
+        assert await a.register_name(X, box)
+        assert await lookup_on(X, a, b, c) == {box.pid}
+
+
 async def test_member_rejects_pruning(autojump_clock):
     names = [B]
 
