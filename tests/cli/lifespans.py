@@ -2,9 +2,11 @@
 
 import asyncio
 import logging.config
+import os
 import signal
 import sys
 import threading
+import warnings
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -119,6 +121,35 @@ async def configuring():
 @asynccontextmanager
 async def with_signal_callback():
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, print, "got SIGTERM")
+    yield
+
+
+@asynccontextmanager
+async def with_nested_loop():
+    """Run the loop from a callback, as nest_asyncio does, while a signal's wake-up is unread."""
+    loop = asyncio.get_running_loop()
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+
+    def run_nested():
+        loop._run_once()
+        # The outer iteration still expects the callbacks that the nested one has run.
+        for _ in range(100):
+            loop.call_soon(lambda: None)
+
+    signal.raise_signal(signal.SIGUSR1)
+    loop.call_soon(run_nested)
+    yield
+
+
+@asynccontextmanager
+async def with_signalled_fork():
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print, "got SIGUSR1")
+    warnings.filterwarnings("ignore", ".* is multi-threaded", DeprecationWarning)
+    pid = os.fork()
+    if pid == 0:
+        signal.raise_signal(signal.SIGUSR1)
+        os._exit(0)
+    await asyncio.to_thread(os.waitpid, pid, 0)
     yield
 
 

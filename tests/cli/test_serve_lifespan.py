@@ -126,6 +126,22 @@ async def test_signal_callback_of_asyncio_runs_as_the_warning_says():
     assert "got SIGTERM" in result.out
 
 
+@needs_posix("signals")
+async def test_nested_asyncio_loop_survives_a_signal():
+    async with serving(served.__name__, *flags("with_nested_loop", "asyncio")) as worker:
+        result = await worker.end()
+    assert result.code == 0
+    assert "Traceback" not in result.err
+
+
+@needs_posix("fork")
+async def test_signal_to_a_fork_does_not_reach_the_worker():
+    async with serving(served.__name__, *flags("with_signalled_fork", "asyncio")) as worker:
+        result = await worker.end()
+    assert result.code == 0
+    assert "got SIGUSR1" not in result.out
+
+
 async def test_lifespan_sees_the_log_handler_of_the_worker():
     async with serving(served.__name__, *flags("adding_a_handler")) as worker:
         result = await worker.end()

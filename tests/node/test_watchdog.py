@@ -17,7 +17,7 @@ from barnacle_trio import ProcessDown, open_node
 from barnacle_trio._node import watchdog
 from tests.support.beam import COOKIE, unique
 from tests.support.cluster_lab import open_nodes
-from tests.support.process import WAIT_TIMEOUT, until
+from tests.support.process import WAIT_TIMEOUT, run_program, until
 from tests.support.tls_lab import Lab
 
 pytestmark = pytest.mark.real_time
@@ -155,6 +155,28 @@ async def test_importing_function_is_named(caplog, tmp_path, monkeypatch):
     importlib.import_module("heavy")
     del sys.modules["heavy"]
     assert "heavy.py:2), called by test_importing_function_is_named (" in caplog.text
+
+
+FIRST_STALL = """
+import sys, time
+from barnacle_trio._node import watchdog
+
+def block(depth):
+    return block(depth - 1) if depth else monitor.check(time.monotonic() + 10)
+
+monitor = watchdog.LoopMonitor("a@h", [])
+modules = set(sys.modules)
+block(watchdog.MAX_INNER_FRAMES)
+print(sorted(sys.modules.keys() - modules))
+"""
+
+
+async def test_reporting_a_stall_imports_nothing():
+    # This needs a new interpreter, because pytest has imported many modules.
+    async with run_program(sys.executable, "-c", FIRST_STALL) as program:
+        result = await program.end(None)
+    assert "within block (" in result.err
+    assert result.out == "[]\n"
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
