@@ -170,6 +170,26 @@ async def test_timeout_does_not_delay_the_fallback_from_edns(conf, virtual_clock
         assert kind_and_hosts(await ask(by_dns("app.test"))) == FOUND
 
 
+@pytest.mark.parametrize("edns", ["supported", "rejected"])
+async def test_search_list_survives_a_short_outage(edns, conf, virtual_clock):
+    def answer_after_outage(query, tcp):
+        if trio.current_time() < 2:
+            return []
+        if edns == "rejected" and query.edns >= 0:
+            return [reply(query, rcode=dns.rcode.FORMERR)]
+        return Server()(query, tcp)
+
+    await trio.Path(conf).write_text("search test b c\noptions ndots:5\n")
+    async with open_scripted_dns(answer_after_outage) as system.PORT:
+        assert kind_and_hosts(await ask(by_dns("app"))) == FOUND
+
+
+async def test_silent_server_gets_few_queries(virtual_clock):
+    async with open_scripted_dns(server := Server(silent=True)) as system.PORT:
+        assert (await ask(by_dns("app.test", records=["A"]))).kind == "failed"
+    assert len(server.asked) <= 12
+
+
 async def test_one_lost_packet_keeps_edns(virtual_clock):
     versions = []
 
