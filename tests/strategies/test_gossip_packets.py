@@ -95,9 +95,11 @@ def test_malformed_packet_is_rejected(data):
 
 
 def test_format_mismatch_gives_hint():
+    sealed = SealedCodec(LONG_SECRET).encode("heartbeat", NAME)
     for codec, data, hint in (
         (PlainCodec(), ENCRYPTED, "the sender may be using a secret"),
         (EncryptedCodec(b"another"), ENCRYPTED, "use the same secret on all nodes"),
+        (EncryptedCodec(LONG_SECRET), sealed, "the same wire format"),
         (SealedCodec(LONG_SECRET), ENCRYPTED, "the sender must also use wire='sealed'"),
     ):
         assert hint in decode_error(codec, data)
