@@ -5,6 +5,8 @@ Each node then needs its own address, as in containers. A BEAM node joins with t
 
     $ python examples/fixed_port.py
     up: friend@127.0.0.2
+
+On macOS, add the second address first: ``sudo ifconfig lo0 alias 127.0.0.2``.
 """
 
 import sys

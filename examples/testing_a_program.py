@@ -1,8 +1,9 @@
 """Test your own program without a network or Erlang, on a virtual clock.
 
-    pytest examples/testing_a_program.py
+    pytest -o addopts= examples/testing_a_program.py
 
-It needs pytest-trio, and ``trio_mode = true`` in pytest's configuration.
+It needs pytest-trio, and ``trio_mode = true`` in pytest's configuration. ``-o addopts=`` drops
+the options of this repository's own tests, which need pytest-xdist.
 """
 
 # ruff: noqa: S101 - tests use assert
