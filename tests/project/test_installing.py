@@ -75,7 +75,7 @@ async def test_dockerfile_installs_this_project(example, tmp_path):
 
     readme = (context / "README.md").read_text(encoding="utf-8")
     # Both commands use the current folder as the build context.
-    before_build, _ = re.split(r"(?m)^    (?:docker build -t \S+ \.|fly deploy)$", readme)
+    before_build, _ = re.split(r"(?m)^    (?:docker build -t \S+ \.|fly deploy .*)$", readme)
     for command in re.findall(r"(?m)^    (.*pip .*)", before_build):
         await shell(command, context)
 

@@ -162,6 +162,8 @@ async def test_recipes(tmp_path):
 
 @pytest.mark.needs_hosts
 async def test_port_forward_into_a_network_namespace(shop):
+    [module] = (block.text for block in blocks("python") if "def count_stock" in block.text)
+    (shop / "shop.py").write_text(module)
     [text] = texts("sh")
     serve, call = (shlex.split(line) for line in re.findall(r"barnacle (.*)", text))
     env = environ(BARNACLE_COOKIE="5f" * 32, PYTHONPATH=str(ROOT))
@@ -175,10 +177,10 @@ async def test_port_forward_into_a_network_namespace(shop):
             start("container", *command(*serve)) as worker,
             start("host", sys.executable, "-c", FORWARDER, lan["container"].address) as forwarder,
         ):
-            await worker.line(" serves greet")
+            await worker.line(" serves count_stock")
             await forwarder.line("forwarding")
             async with start("host", *command(*call)) as caller:
-                assert (await caller.end(None)).out == '"Hello, Ann"\n'
+                assert (await caller.end(None)).out == "10\n"
 
 
 async def test_kubernetes_finds_the_pods_of_the_manifest(tmp_path, kube_folder):
