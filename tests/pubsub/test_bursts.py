@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from functools import partial
 
 import pytest
 import trio
@@ -80,22 +81,55 @@ async def test_burst_from_a_beam_node(no_time_limit, node, beam):
             assert await read(messages, 5000) == [*range(5000)]
 
 
-async def test_slow_subscriber_delays_other_topics_briefly(autojump_clock, single_node):
-    async def work(_seconds):
-        autojump_clock.jump(0.001)
+@pytest.fixture
+async def overload(autojump_clock, single_node, nursery):
+    """Return a function that sends a burst to a new subscriber, which needs 2 ms for a message."""
 
+    async def overload(pubsub, topic, task_status):
+        async with pubsub.subscribe(topic, max_buffer_size=10) as messages:
+            send_burst(single_node, range(500), topic)
+            task_status.started()
+            async for _ in messages:
+                autojump_clock.jump(0.002)
+
+    return partial(nursery.start, overload)
+
+
+@pytest.mark.parametrize(("slow_topics", "limit"), [("a", 0.6), ("abcde", 1.1)])
+async def test_slow_subscribers_delay_other_topics_briefly(
+    autojump_clock, single_node, overload, slow_topics, limit
+):
+    async with open_pubsub(single_node, NAME) as pubsub, pubsub.subscribe("t") as messages:
+        for topic in slow_topics:
+            await overload(pubsub, topic)
+        send_burst(single_node, [1])
+        with trio.fail_after(limit):
+            assert await messages.receive() == 1
+
+
+async def test_messages_that_a_burst_has_delayed_are_not_dropped(
+    autojump_clock, single_node, overload
+):
     async with (
         open_pubsub(single_node, NAME) as pubsub,
-        pubsub.subscribe("t") as messages,
-        pubsub.subscribe("other") as others,
-        trio.open_nursery() as nursery,
+        pubsub.subscribe("t", max_buffer_size=10) as messages,
     ):
-        nursery.start_soon(read, messages, 3000, work)
-        send_burst(single_node, range(3000))
+        await overload(pubsub, "bulk")
+        send_burst(single_node, range(50))
+        assert await read(messages, 50) == [*range(50)]
+
+
+async def test_stuck_subscriber_is_waited_for_only_once(autojump_clock, single_node):
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t"),
+        pubsub.subscribe("other") as others,
+    ):
+        send_burst(single_node, range(2000))
         send_burst(single_node, [1], "other")
-        start = trio.current_time()
-        await others.receive()
-        assert trio.current_time() - start < 0.6
+        for _ in range(100):
+            await trio.lowlevel.checkpoint()
+        assert others.receive_nowait() == 1
 
 
 async def test_every_loss_in_a_flood_is_counted(autojump_clock, a, b, nursery, monkeypatch):
