@@ -379,6 +379,19 @@ async def test_lookup_does_not_overtake_own_name(autojump_clock, new, nursery, o
             assert await new.whereis_name(NAME) is not None
 
 
+async def test_lookup_ends_when_another_node_gets_the_name(autojump_clock, old, new, nursery):
+    async def serve_later():
+        await trio.sleep(1.2)
+        await old[0].serve_singleton(NAME, echo)
+
+    async with open_barnacle(slow(OLD, 1), new):
+        nursery.start_soon(partial(new.serve_singleton, NAME, echo, at_least=9))
+        nursery.start_soon(serve_later)
+        await trio.sleep(0.5)
+        # After a whole second of waiting, later calls would overtake this one.
+        assert await seconds_for(new.call, GlobalName(NAME), 1) < 1
+
+
 async def test_standby_singleton_delays_only_early_lookups_of_its_name(
     autojump_clock, old, new, nursery
 ):
