@@ -32,7 +32,7 @@ else:
 """
 
 
-async def down_reason(network, error, *, wanted=True, drain=False, **options):
+async def down_reason(network, error, *, wanted=True, before_error=None, **options):
     """Return the reason that a peer reports, and check that it has received the last messages."""
     async with (
         network.open_node(A) as a,
@@ -46,8 +46,8 @@ async def down_reason(network, error, *, wanted=True, drain=False, **options):
                 await trio.sleep(1)
                 for number in range(100):
                     b.send_nowait(("box", A), number)
-                if drain:
-                    await b.drain()
+                if before_error is not None:
+                    await before_error(b)
                 raise error
 
         await trio.sleep(1)
@@ -67,8 +67,20 @@ async def test_exit_is_not_a_loss(autojump_clock, network, error):
     assert await down_reason(network, error) == "left"
 
 
-async def test_exception_after_a_drain_is_not_a_loss(autojump_clock, network):
-    assert await down_reason(network, KeyError(), drain=True) == "left"
+async def test_exception_during_a_drain_is_not_a_loss(autojump_clock, network, nursery):
+    async def hold_lock(node, task_status):
+        with suppress(trio.ClosedResourceError):
+            async with node.lock("slow"):
+                task_status.started()
+                with trio.CancelScope(shield=True):
+                    await trio.sleep(60)
+
+    async def start_drain(node):
+        await nursery.start(hold_lock, node)
+        nursery.start_soon(node.drain, 60)
+        await trio.sleep(1)
+
+    assert await down_reason(network, KeyError(), before_error=start_drain) == "left"
 
 
 async def test_failed_script_is_not_a_loss(autojump_clock, network):
