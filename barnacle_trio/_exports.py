@@ -50,7 +50,8 @@ __getattr__, __dir__ = lazy_exports(
         "._client.node": "open_client_node",
         "._node.options": "DYNAMIC_NAME NodeOptions",
         ".distribution._connections.tls_options": "TlsOptions",
-        "._pubsub.pubsub": "MissedMessages PubSub open_pubsub",
+        "._pubsub.pubsub": "PubSub open_pubsub",
+        "._pubsub.subscription": "MissedMessages",
         "._pubsub.channel_events": "ChannelEvent",
         ".epmd": "FixedPort",
         ".etf": """

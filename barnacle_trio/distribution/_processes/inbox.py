@@ -147,10 +147,6 @@ class Inbox:
     def __len__(self) -> int:
         return len(self._messages) - self._tombstones
 
-    @property
-    def is_half_full(self) -> bool:
-        return 2 * len(self) > self._max_length or 2 * self._large_bytes > MAX_MAILBOX_BYTES
-
     # -- receiving --------------------------------------------------------------------------------
 
     @trio.lowlevel.enable_ki_protection

@@ -1,0 +1,147 @@
+"""The messages of one subscriber, on their way from the adapter to its channel.
+
+Nothing ever waits for a subscriber, so a slow one harms only itself. Its channel has a *buffer* of
+limited size. Messages that do not fit are dropped, and a `MissedMessages` takes their place.
+
+But a whole burst arrives in one pass of the event loop, in which even a fast subscriber reads only
+one message. So the overflow first waits in a *backlog*, which keeps refilling the buffer. If
+the subscriber stops reading, or the backlog gets too old or too large, it is *flushed*: the newest
+messages get the free slots, and the others are dropped. The backlog leaves half of the buffer free
+for that, because the "done" that follows a burst would otherwise be dropped with it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import trio
+
+from barnacle_trio._compat import pickle_by_name
+
+# Passes of the event loop between two refills. A refill in each would slow down a wide burst.
+REFILL_PASSES: Final = 4
+# A backlog is flushed if the subscriber takes more than this many seconds to get through it,
+MAX_BURST_DELAY: Final = 0.5
+# or reads nothing for this many passes of the event loop,
+MAX_IDLE_PASSES: Final = 8
+# or if its messages, when encoded, are larger than this.
+MAX_BACKLOG_BYTES: Final = 128 * 1024 * 1024
+# Seconds between two checks whether a subscriber that has lost messages has caught up.
+MISSED_CHECK_INTERVAL: Final = 0.5
+
+
+@pickle_by_name
+@dataclass(frozen=True, slots=True)
+class MissedMessages:
+    """Reports that ``count`` messages were dropped because the subscriber was too slow."""
+
+    count: int
+
+
+@dataclass(slots=True, eq=False)
+class Subscription:
+    channel: trio.MemorySendChannel[Any]
+    limit: int  # The channel has two more slots, for the reports of `_flush` and `close`.
+    on_first_drop: Callable[[Subscription], None]
+    is_watched: bool = False  # whether a task runs `watch`, which it does after a drop
+    backlog: deque[tuple[Any, int]] = field(default_factory=deque)  # messages and their sizes
+    _backlog_bytes: int = 0
+    _due_count: int = 0  # how many messages must leave the backlog by the deadline
+    _deadline: float = 0.0
+    _idle_passes: int = 0
+    _last_unread: int = 0
+    _missed: int = 0
+
+    def try_put(self, message: Any) -> bool:
+        """Queue or drop a message. Return False if it should go to the backlog instead."""
+        if self.backlog:
+            return False
+
+        needed_slots = 2 if self._missed else 1  # MissedMessages takes a slot too
+        if self._count_unread() + needed_slots <= self.limit:
+            self._send(message)
+        elif self.is_watched:  # It is known to be too slow, so waiting would only add a delay.
+            self._drop()
+        else:
+            return False
+        return True
+
+    def hold(self, message: Any, size: int) -> None:
+        """Add a message to the backlog. Call `advance` every `REFILL_PASSES` until it is empty."""
+        if not self.backlog:
+            self._due_count = self._idle_passes = 0
+            self._last_unread = self.limit
+        self.backlog.append((message, size))
+        self._backlog_bytes += size
+        if self._backlog_bytes > MAX_BACKLOG_BYTES:
+            self._flush()
+
+    def advance(self, now: float) -> None:
+        """Refill the buffer from the backlog, or flush the backlog."""
+        unread = self._count_unread()
+        self._idle_passes = 0 if unread < self._last_unread else self._idle_passes + REFILL_PASSES
+        while self.backlog and 2 * unread < self.limit:
+            self._send(self._take_oldest())
+            unread += 1
+        self._last_unread = unread
+
+        if self._due_count <= 0:
+            self._due_count = len(self.backlog)
+            self._deadline = now + MAX_BURST_DELAY
+        if now >= self._deadline or self._idle_passes >= MAX_IDLE_PASSES:
+            self._flush()
+
+    async def watch(self) -> None:
+        """Report the drops once the buffer has capacity, because no further message may come."""
+        while self.is_watched:
+            await trio.sleep(MISSED_CHECK_INTERVAL)
+            # If this took the only free slot, a subscriber that stays slow would get no messages.
+            if self._count_unread() + 1 < self.limit:
+                self._report_missed()
+            self.is_watched = self._missed > 0
+
+    def close(self) -> None:
+        """End the channel, after everything that fits and a report of the rest."""
+        self._flush()
+        self._report_missed()
+        self.channel.close()
+
+    def _flush(self) -> None:
+        free_slots = self.limit - self._count_unread()
+        if len(self.backlog) > free_slots:
+            keep = max(0, free_slots - free_slots // 10)  # More messages may be about to arrive.
+            while len(self.backlog) > keep:
+                self._take_oldest()
+                self._drop()
+        while self.backlog:
+            self._send(self._take_oldest())
+
+    def _count_unread(self) -> int:
+        return self.channel.statistics().current_buffer_used
+
+    def _take_oldest(self) -> Any:
+        message, size = self.backlog.popleft()
+        self._backlog_bytes -= size
+        self._due_count -= 1
+        return message
+
+    def _drop(self) -> None:
+        self._missed += 1
+        if self._missed == 1:
+            self.on_first_drop(self)
+
+    def _report_missed(self) -> None:
+        if self._missed:
+            count, self._missed = self._missed, 0
+            self._send(MissedMessages(count))
+
+    def _send(self, message: Any) -> None:
+        if self._missed:
+            self._report_missed()
+        try:  # noqa: SIM105 - `suppress` would slow down every message
+            self.channel.send_nowait(message)
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            pass  # The subscriber is exiting its block.
