@@ -2,7 +2,7 @@
 
 import logging
 import shutil
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from itertools import cycle, pairwise
 
 import pytest
@@ -15,7 +15,7 @@ from barnacle_trio.testing import EventRecorder, MemoryNetwork
 from tests.support.epmd_lab import connect, mute, says, stand_in
 from tests.support.ports import free_port
 from tests.support.postgres_server import HOST, NOBODY, PASSWORD, USER
-from tests.support.process import run_program
+from tests.support.process import run_program, until
 from tests.support.programs import require_program, skip_reason
 from tests.support.strategies import LOCAL, ask, serving
 
@@ -442,3 +442,70 @@ async def test_full_server_works(database_of_worker, short_timeouts):
     await database_of_worker.ensure_running("max_connections=2", "superuser_reserved_connections=0")
     async with open_two_nodes(database_of_worker.dsn()) as served:
         await wait_until_discovered(*served)
+
+
+@asynccontextmanager
+async def hold_notification_lock(database):
+    """Let a commit with a NOTIFY wait for a synchronous standby that does not exist."""
+
+    async def set_standby(name):
+        await database.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        await database.execute("SELECT pg_reload_conf()")
+
+    async def is_waiting():
+        if await database.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
+            return True
+        if not nursery.child_tasks:  # The server may not have read the setting yet.
+            nursery.start_soon(database.execute, "CREATE TABLE t (); DROP TABLE t; NOTIFY t")
+        return False
+
+    async with trio.open_nursery() as nursery:
+        await set_standby("gone")
+        try:
+            await until(is_waiting)
+            yield
+        finally:
+            with trio.move_on_after(5, shield=True):
+                await set_standby("")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_pooled", [False, True])
+async def test_blocked_notify_leaves_no_sessions(database_of_worker, fast_retries, is_pooled):
+    database = database_of_worker
+    await database.ensure_running("max_wal_senders=1")  # With 0, no commit waits for a standby.
+    waiting = "SELECT pid, query_start FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+    attempts = set()
+
+    async def has_retried():
+        sessions = await database.execute(waiting)
+        assert len(sessions) <= 2
+        attempts.update(sessions)
+        return len(attempts) >= 4
+
+    async with (
+        open_pooler(database, "session") as pooled,
+        open_two_nodes(pooled if is_pooled else database.dsn()) as (one, other),
+    ):
+        await wait_until_discovered(one, other)
+        async with hold_notification_lock(database):
+            await until(has_retried)
+            assert "synchronous standby" in await one.fails("lock timeout")
+        await wait_until_discovered(one, other)
+
+
+async def test_lock_timeout_does_not_reach_other_clients_of_a_pooler(database):
+    def show_timeout(dsn):
+        with psycopg.connect(dsn) as session:
+            return session.execute("SHOW lock_timeout").fetchall()
+
+    async with open_pooler(database, "transaction", default_pool_size=1) as dsn:
+        with closing(await connection_module.connect(dsn.encode(), connect_timeout=30)) as ours:
+            await ours.notify("barnacle", PEER)
+        assert await trio.to_thread.run_sync(show_timeout, dsn) == [("0",)]
+
+
+async def test_channel_and_name_stay_text(database):
+    strategy = postgres(database.dsn(), channel="a'); --\\ %s $1 \"", interval=0.3)
+    async with serving(strategy) as one, serving(strategy, PEER) as other:
+        await wait_until_discovered(one, other)
