@@ -9,13 +9,15 @@ from itertools import permutations
 import pytest
 import trio
 
+from barnacle_trio import kubernetes
 from barnacle_trio._names import NodeName
 from barnacle_trio.strategies._kubernetes import http, objects, watch
 from barnacle_trio.strategies._kubernetes.access import Access
 from barnacle_trio.strategies._kubernetes.objects import HostRule, Listing, WatchEvent, read_entry
-from tests.support.kube_config import ADMIN_TOKEN
+from tests.support.kube_config import ADMIN_TOKEN, config, data
 from tests.support.kube_fake import PODS, SELECTOR, open_fake_kube, populate
-from tests.support.kube_server import POD_TOKEN, open_namespace
+from tests.support.kube_server import POD_TOKEN, Namespace, open_namespace
+from tests.support.strategies import serving
 
 POD = {"kind": "Pod", "name": "my-app-0"}
 
@@ -230,6 +232,28 @@ async def test_real_server_host_modes(kube):
     assert await kube.names(mode="hostname") == apps(expected)
     given = f"app-1.given.{kube.name}.svc.cluster.local"
     assert await kube.names(mode="hostname", service="given") == apps(expected, given)
+
+
+@pytest.mark.slow
+async def test_real_server_watch_follows_the_context(kube, tmp_path, monkeypatch):
+    def select(namespace):
+        context = {"cluster": "k", "user": "u", "namespace": namespace.name}
+        cluster = {
+            "server": f"https://127.0.0.1:{kube.server.port}",
+            "certificate-authority-data": data(kube.server.ca),
+        }
+        contexts = [{"name": "dev", "context": context}]
+        return config(tmp_path, cluster=cluster, user={"token": ADMIN_TOKEN}, contexts=contexts)
+
+    monkeypatch.setattr(watch, "WATCH_DURATION_RANGE", (1.0, 1.0))
+    other = Namespace(kube.server, tmp_path / "other")
+    kube.create_pod("staging", "10.0.1.1")
+    other.create_pod("production", "10.0.2.1")
+    strategy = kubernetes("app=my-app", lookup="pods", kubeconfig=select(kube))
+    async with serving(strategy) as served:
+        await served.names(*apps("10.0.1.1"))
+        select(other)
+        await served.names(*apps("10.0.2.1"))
 
 
 async def refusal(access, path, **params):

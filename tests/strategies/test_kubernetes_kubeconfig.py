@@ -99,6 +99,7 @@ async def test_errors_identify_the_field(tmp_path, changes, reason):
     [
         (f"a: [{SECRET}", "is neither YAML nor JSON"),
         (f"{SECRET}: !!python/object:x {{}}", "is neither YAML nor JSON"),
+        (f"a:\n\tb: {SECRET}", "is neither YAML nor JSON (line 2, column 1)"),
         ('"a text"', "must be a mapping, got a string"),
         ("für: mich", "is neither YAML nor JSON: line 1 is not UTF-8 text: save the file as"),
     ],
