@@ -70,6 +70,9 @@ class Host:
                 options["group"] = f"{self.ipv4.rpartition('.')[0]}.255"
             if mode in modes:
                 settings[mode] = (self.address(mode), options)
+        return self.run_nodes(settings)
+
+    def run_nodes(self, settings):
         command = (*PYTHON, "-m", "tests.support.gossip_lab", json.dumps(settings))
         return run_program(*self._host.command(*command), kind=GossipProgram)
 
@@ -123,6 +126,41 @@ async def test_hosts_connect_in_each_mode(size, modes):
             for program in programs:
                 assert not program.lines_containing(" down ")
                 assert not program.lines_containing("ignored")
+
+
+@pytest.mark.parametrize(
+    ("host_count", "default_route", "named_after", "interface", "warnings"),
+    [
+        (2, "wan0", "eth0", None, 2),
+        (2, "eth0", "wan0", None, 0),
+        (1, "wan0", "eth0", "eth0", 0),
+        (1, "eth0", "eth0", None, 0),
+    ],
+    ids=["wrong interface", "another host is found", "interface is set", "right interface"],
+)
+async def test_second_interface(host_count, default_route, named_after, interface, warnings):
+    """Each host runs two nodes. Only ``eth0`` leads to other hosts."""
+
+    def run(host, number):
+        wan_address = f"192.0.2.{number}"
+        host.ip(
+            "link add wan0 up type veth peer name wan1",
+            "link set wan1 up",
+            f"addr add {wan_address}/24 dev wan0",
+            f"route replace default dev {default_route}",
+        )
+        address = host.ipv4 if named_after == "eth0" else wan_address
+        options = {"secret": SECRET, "interface": interface, "interval": (0.1, 3)}
+        return host.run_nodes(dict.fromkeys(["one", "two"], (address, options)))
+
+    with open_hosts(host_count) as hosts:
+        async with open_all(run(host, number) for number, host in enumerate(hosts, 1)) as programs:
+            for program in programs:
+                for node in ["one", "two"] * 3:
+                    await program.line(f"{node} complete answer")
+                found = program.lines_containing("has found no other host")
+                assert len(found) == warnings
+                assert all("interface=" in line for line in found)
 
 
 DROP_CHAIN = "chain in { type filter hook input priority 0; ip daddr 233.252.1.32 drop; };"
