@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 
 import pytest
@@ -15,6 +15,7 @@ from barnacle_trio import (
     EncodeError,
     GlobalName,
     ProcessDown,
+    RemoteError,
     aio,
     custom_transport,
     epmd,
@@ -437,6 +438,32 @@ async def test_drain_does_not_start_waiting_work(autojump_clock, old, new, drain
             nursery.start_soon(new.rpc, NEW, "test", "sleep", 1)  # The drain waits for this.
             await trio.sleep(0.1)
             await (barnacle if drained == "barnacle" else new).drain()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("is_caller_hidden", [False, True])
+async def test_waiting_call_locks_during_a_drain_only_with_a_visible_peer(
+    autojump_clock, network, nursery, kind, is_caller_hidden
+):
+    async def lock():
+        nursery.start_soon(drain_soon)
+        async with worker.lock("migrate"):
+            await trio.sleep(1)
+            return True
+
+    async def drain_soon():
+        await trio.sleep(0.5)
+        await barnacle.drain()
+
+    async with (
+        network.open_node(OLD[0], hidden=is_caller_hidden) as caller,
+        network.open_node(NEW, **KINDS[kind]) as worker,
+        open_barnacle(slow(OLD, 3), worker) as barnacle,
+    ):
+        await nursery.start(worker.serve, reload.implement(lock))
+        # A hidden peer does not know which node holds the lock.
+        with pytest.raises(RemoteError, match="lock") if is_caller_hidden else nullcontext():
+            assert await caller.run(reload.options(node=NEW))
 
 
 async def test_leaving_strategy_does_not_wait_for_the_join(autojump_clock, new):
