@@ -89,6 +89,11 @@ class Shutdown:
         faulthandler.dump_traceback_later(seconds + LAST_RESORT_DELAY, exit=True, file=STDERR)
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self.requested.set)
+        # The two other exits write to stderr first, which blocks if nobody reads it.
+        with suppress(
+            RuntimeError
+        ):  # No thread can start: there are too many, or Python is exiting.
+            _exit_after(seconds + 2 * LAST_RESORT_DELAY, FAILED)
 
         time.sleep(seconds)
         stuck = list(dict.fromkeys(map(_describe, self.running)))
@@ -125,10 +130,14 @@ def limiting_exit_after_error() -> Iterator[None]:
         yield
     except BaseException as error:
         code, _message = describe_failure(error)
-        timer = threading.Timer(EXIT_DELAY, os._exit, [code])
-        timer.daemon = True
-        timer.start()
+        _exit_after(EXIT_DELAY, code)
         raise
+
+
+def _exit_after(seconds: float, code: int) -> None:
+    timer = threading.Timer(seconds, os._exit, [code])
+    timer.daemon = True
+    timer.start()
 
 
 def _describe(call: RunningCall) -> str:

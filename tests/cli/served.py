@@ -138,3 +138,11 @@ def terminate_child() -> int | None:
 def hold_interpreter_lock(path: str) -> None:
     _wait_for_file(path)
     re.match("(a+)+$", "a" * 99 + "b")
+
+
+@remote
+def fill_stderr(path: str) -> None:
+    """Block in a write to a stderr that nobody reads."""
+    os.dup2(os.pipe()[1], 2)
+    print(f"waiting in {os.getpid()}", flush=True)
+    os.write(2, bytes(10_000_000))

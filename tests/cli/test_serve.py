@@ -562,6 +562,16 @@ async def test_stuck_function_is_named_and_left_behind(caller, gate, loop, funct
 
 
 @pytest.mark.slow
+@needs_posix("dup2 of a pipe")
+async def test_full_stderr_does_not_prevent_the_exit(caller, gate):
+    async with (
+        serving(MODULE, "--grace", 0.1) as worker,
+        call_in_flight(caller, worker, served.fill_stderr, gate),
+    ):
+        assert (await worker.end()).code == 1
+
+
+@pytest.mark.slow
 async def test_stuck_stream_is_named(caller, gate):
     async with (
         serving(MODULE, "--grace", 0.1) as worker,
