@@ -6,6 +6,7 @@ import inspect
 import logging
 import math
 import sys
+import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, update_wrapper
@@ -137,7 +138,8 @@ _UNCHANGED: Any = _Unchanged()
 class RemoteFunction(Generic[P, Result_co]):
     """A function that nodes can serve and call. The decorator `remote` creates it.
 
-    Calling the object runs the function locally, as if it were not decorated.
+    Calling the object runs the function locally, as if it were not decorated. That ignores its
+    `options`, so a copy with the option ``node`` gives a `RuntimeWarning`.
     """
 
     def __init__(
@@ -164,6 +166,14 @@ class RemoteFunction(Generic[P, Result_co]):
         return self._definition.function if self._implementation is None else self._implementation
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co:
+        if self._options.node is not None:
+            warnings.warn(
+                f"{self.name}() runs here, not on {self._options.node}: a direct call ignores the "
+                "options. Pass the function and its arguments to node.run",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
         result: Result_co
         if self._serve_options.batch is None:
             result = self.implementation(*args, **kwargs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from barnacle_trio._conversion.api import ConversionError
@@ -116,11 +117,17 @@ def _describe_difference(
     different = {
         worker: declaration
         for worker, declaration in declared.items()
-        if declaration != definition.declaration and node in (None, worker.node.name)
+        if _differ(declaration, definition.declaration) and node in (None, worker.node.name)
     }
     if not different:
         return ""
     return f"; {_list_versions(different)}, but the caller has {definition.declaration}"
+
+
+def _differ(one: Declaration, other: Declaration) -> bool:
+    if "__main__" in (one.module, other.module):  # One side runs the file that the other imports.
+        one = replace(one, module=other.module)
+    return one != other
 
 
 def _list_versions(declared: dict[Pid, Declaration]) -> str:

@@ -74,4 +74,6 @@ def describe_flapping(flapping: PeerFlapping, *, hidden: bool | None) -> str:
     advice = _ADVICE[flapping.cause]
     if hidden and flapping.cause == "disconnects":
         advice = _HIDDEN_DISCONNECTS_ADVICE
+    if flapping.cause == "disconnects":
+        advice += ". Or this node itself was suspended or blocked, which its log would show"
     return f"lost its connection {flapping.losses} times in a row. {advice}"

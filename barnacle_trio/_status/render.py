@@ -103,7 +103,8 @@ def _peer_rows(
 
         if grouped or omitted:
             count = len(grouped) + omitted
-            label = f"{count} more nodes" if itemized else f"{count} nodes"
+            noun = "node" if count == 1 else "nodes"
+            label = f"{count} more {noun}" if itemized else f"{count} {noun}"
             yield _StatusRow(condition, label, "", _describe_group(condition, grouped), None)
 
 

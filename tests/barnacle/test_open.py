@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio import barnacle_child, local_epmd, open_barnacle, run_once, serve_barnacle
+from barnacle_trio import barnacle_child, local_epmd, merge, open_barnacle, run_once, serve_barnacle
 from barnacle_trio._errors import ConfigurationError, DiscoveryError
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import A, B, C, settle
@@ -68,6 +68,8 @@ async def generator(_local):
     [
         (lambda: ScriptedStrategy, "the class ScriptedStrategy: pass an instance"),
         (lambda: [A], r"use epmd\(\[...\]\)"),
+        (lambda: [empty_strategy, local_epmd()], r"merge\(\*strategies\)"),
+        (lambda: merge([empty_strategy, local_epmd()]), "unpack"),
         (lambda: A, "async function that takes the local node's name"),
         (lambda: None, "async function that takes the local node's name"),
         (lambda: generator, "async generator"),
@@ -79,6 +81,8 @@ async def generator(_local):
     ids=[
         "class",
         "list",
+        "strategies",
+        "merged_list",
         "str",
         "None",
         "generator",

@@ -161,6 +161,24 @@ async def test_unreadable_result_shows_both_declarations(autojump_clock):
             await read(caller, version("() -> AsyncIterator[str]", body="yield"))
 
 
+@pytest.mark.parametrize(
+    ("ours", "theirs", "signature", "differs"),
+    [
+        ("shop", "__main__", "(a)", False),
+        ("__main__", "shop", "(a)", False),
+        ("shop", "__main__", "(a, b=1)", True),
+        ("shop", "other", "(a)", True),
+    ],
+)
+async def test_timeout_names_only_real_differences(
+    autojump_clock, ours, theirs, signature, differs
+):
+    async with open_versions(named("w", signature, module=theirs, seconds=5)) as (caller, _, _):
+        with pytest.raises(TimeoutError) as caught:
+            await caller.run(version("(a)", module=ours).options(timeout=1), 1)
+    assert ("but the caller has" in str(caught.value)) == differs
+
+
 async def test_function_that_became_a_generator(autojump_clock, caplog):
     function = version("(a: int)")
     generator = version("(a: int) -> AsyncIterator[str]", body="yield 'x'")

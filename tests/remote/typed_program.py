@@ -3,7 +3,17 @@
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, assert_type
 
-from barnacle_trio import Job, Node, NodeName, barnacle_child, merge, open_barnacle, remote
+from barnacle_trio import (
+    Event,
+    Job,
+    Node,
+    NodeDown,
+    NodeName,
+    barnacle_child,
+    merge,
+    open_barnacle,
+    remote,
+)
 
 
 @remote
@@ -29,6 +39,12 @@ async def declared_tokens(prompt: str) -> AsyncIterator[str]:
 @remote
 def numbers(limit: int) -> Iterator[int]:
     yield limit
+
+
+def lost_node(event: Event) -> None:
+    match event:
+        case NodeDown(name, "lost"):
+            assert_type(name, NodeName)
 
 
 async def main(node: Node, untyped: Job) -> None:

@@ -30,6 +30,7 @@ async def test_peer_that_keeps_disconnecting(autojump_clock):
         [finding] = status.headline.findings
         assert "18 times" in finding.text
         assert "Gleam" in finding.text
+        assert "this node itself was suspended" in finding.text
 
         [event] = [event for event in status.events if event.event == "flapping"]
         assert "Gleam" in event.text
