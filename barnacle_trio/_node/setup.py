@@ -400,16 +400,16 @@ async def run_node(
                 _watch_certificates, runtime, certificates, name=f"certificates of {name}"
             )
 
-        crashed = False
         try:
             builtins = {**runtime.cluster.functions, **runtime.status_service.functions}
             with watch_loop(runtime.view.loop_monitor), runtime.exposed.expose(builtins):
                 yield Node(runtime)
         except Exception:
-            crashed = runtime.active_drain is None
+            if runtime.active_drain is None:
+                runtime.manager.has_crashed = True
             raise
         finally:
-            await runtime.leave(crashed=crashed)  # noqa: ASYNC102 - shielded, with its own timeout
+            await runtime.leave()  # noqa: ASYNC102 - shielded, with its own timeout
 
 
 async def _wait_for_address(address: str) -> None:

@@ -88,7 +88,8 @@ class Lifespan:
             try:
                 await shutdown.requested.wait()
             finally:
-                shutdown.request()  # A task of the lifespan may have failed, and cancelled us.
+                # If this request is the first, a task of the lifespan has failed and cancelled us.
+                shutdown.request(is_failure=True)
                 # A function that is stuck keeps the node open, but must not prevent the cleanup.
                 with trio.move_on_after(shutdown.grace + EXIT_DELAY, shield=True):
                     await work_has_ended.wait()

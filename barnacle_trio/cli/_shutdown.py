@@ -42,12 +42,14 @@ class Shutdown:
     Attributes:
       running: the calls of the node, which are named if the process is ended by force.
       lifespan: the name of the lifespan while it runs, for the same purpose.
+      is_failure: whether the first request came from a failure of the lifespan, or None before it.
     """
 
     def __init__(self, grace: float, program_handlers: Handlers, *, has_lifespan: bool) -> None:
         self.requested = trio.Event()
         self.running: Iterable[RunningCall] = ()
         self.lifespan: str | None = None
+        self.is_failure: bool | None = None
         self.grace = grace
         self._exit_delay = EXIT_DELAY + (LIFESPAN_EXIT_DELAY if has_lifespan else 0)
         self._token = trio.lowlevel.current_trio_token()
@@ -59,8 +61,10 @@ class Shutdown:
         set_signal_handlers(self._handlers)
         set_signal_handlers_after_fork(program_handlers)
 
-    def request(self) -> None:
+    def request(self, *, is_failure: bool = False) -> None:
         """Start the shutdown, unless it has started."""
+        if self.is_failure is None:
+            self.is_failure = is_failure
         self._requests.put(None)
 
     def restore_handlers(self) -> None:

@@ -181,3 +181,10 @@ async def for_fastapi(app):
 
 async def undecorated():
     yield
+
+
+@asynccontextmanager
+async def cancelled_by_the_signal():
+    """The signal reaches the worker, and also ends the lifespan, before the worker has reacted."""
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+    yield

@@ -4,10 +4,12 @@ import re
 
 import pytest
 
+from barnacle_trio import epmd, open_barnacle
 from tests.cli import lifespans, served
+from tests.node.test_peer_events import record, summarize
 from tests.support.cli_lab import assert_fails, barnacle, call_in_flight, running, serving
 from tests.support.platforms import needs_posix
-from tests.support.process import STOP_SIGNAL, send_signal
+from tests.support.process import STOP_SIGNAL, send_signal, until
 
 on_both_loops = pytest.mark.parametrize("loop", ["trio", "asyncio"])
 
@@ -53,6 +55,38 @@ async def test_worker_drains_after_a_task_has_failed(caller, gate, tmp_path, loo
     assert (outcome, result.code) == ([worker.process.pid], 1)
     assert 'raise KeyError("lost the broker")' in result.err
     assert result.err.endswith(":crashing failed: KeyError: 'lost the broker'\n")
+
+
+async def reason_of_exit(node, arguments, number, **options):
+    """Return the reason that a peer reports when a worker exits, with or without a signal."""
+    changes = record(node)
+    async with (
+        serving(served.__name__, *arguments, **options) as worker,
+        open_barnacle(epmd([worker.name]), node) as peer,
+    ):
+        await peer.wait_for_nodes(1)
+        if number is None:
+            (options["cwd"] / "crash").touch()
+        await worker.end(number)
+        await until(lambda: not node.nodes.value)
+    return summarize(changes)[-1]
+
+
+@on_both_loops
+async def test_failed_task_is_a_loss(node, tmp_path, loop):
+    assert await reason_of_exit(node, flags("crashing", loop), None, cwd=tmp_path) == "lost"
+
+
+@on_both_loops
+@pytest.mark.parametrize("name", ["lifespan", "failing_exit"])
+async def test_signal_is_not_a_loss(node, name, loop):
+    assert await reason_of_exit(node, flags(name, loop), STOP_SIGNAL) == "left"
+
+
+@needs_posix("signals")
+async def test_signal_that_also_ends_the_lifespan_is_not_a_loss(node):
+    arguments = flags("cancelled_by_the_signal", "asyncio")
+    assert await reason_of_exit(node, arguments, STOP_SIGNAL) == "left"
 
 
 @on_both_loops
