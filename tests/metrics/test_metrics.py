@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import threading
+import time
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from itertools import combinations
@@ -59,6 +60,17 @@ async def open_star_cluster(network, size):
 
 
 # -- Metric values ---------------------------------------------------------------------------------
+
+
+async def test_start_timestamp_changes_only_with_a_new_node(autojump_clock):
+    network = MemoryNetwork()
+    for _ in range(2):
+        before = time.time()
+        async with network.open_node(HUB) as node:
+            started = metric_value(node, "barnacle_start_timestamp_seconds")
+            assert before <= started <= time.time()
+            await trio.sleep(60)
+            assert metric_value(node, "barnacle_start_timestamp_seconds") == started
 
 
 async def test_only_missing_peers_add_series(autojump_clock):
@@ -279,7 +291,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 14
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 15
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 
