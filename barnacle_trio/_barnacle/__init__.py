@@ -20,7 +20,7 @@ who is disconnected     `pruning.py`                    `connections.py`
 `hooks.py`             what a `Node` offers beyond the protocols in `_transport.py`
 `joining.py`           makes the operations of a starting node wait for the first round
 `listeners.py`         the channels that carry events to users
-`reporter.py`          statistics, status and log lines; no decision depends on them
+`reporter.py`          statistics, log lines and the status, which says who is wanted
 `strategy_service.py`  the background task of a strategy, and the steps of a drain
 `remote_control.py`    the process through which other nodes control a barnacle
 =====================  ======================================================================

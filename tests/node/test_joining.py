@@ -380,6 +380,21 @@ async def test_lookup_does_not_overtake_own_name(autojump_clock, new, nursery, o
             assert await new.whereis_name(NAME) is not None
 
 
+async def test_steady_lookups_do_not_keep_their_queue_open(autojump_clock, new):
+    """Each lookup waits for the earlier ones in its queue, so that must not outlive the join."""
+    joining = new._runtime.joining
+
+    async def look_up(seconds):
+        async with joining.in_order(b"name"):
+            await trio.sleep(seconds)
+
+    async with open_barnacle(slow([]), new), trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(look_up, 0.3)
+            await trio.sleep(0.1)
+        assert await seconds_for(look_up, 0) == 0
+
+
 async def test_lookup_ends_when_another_node_gets_the_name(autojump_clock, old, new, nursery):
     async def serve_later():
         await trio.sleep(1.2)

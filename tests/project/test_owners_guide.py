@@ -10,7 +10,8 @@ import pytest
 import trio
 
 from barnacle_trio import DiscoveryError, aio, open_barnacle
-from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy
+from barnacle_trio._node.node import runtime_of
+from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_memory_nodes
 from tests.lab.network import open_lan
 from tests.support.beam import unique
 from tests.support.cli_lab import command, environ, output, serving
@@ -172,6 +173,17 @@ async def test_workers_on_two_hosts_take_turns_or_warn(tmp_path, has_strategy):
         periods = sorted([*map(float, line.split()[1:])] for line in lines)
         times = [time for period in periods for time in period]
         assert times == sorted(times)
+
+
+@pytest.mark.parametrize(("peer", "warnings"), [("peer@one", 1), ("peer@two", 0)])
+async def test_first_lock_warns_unless_another_host_is_connected(caplog, peer, warnings):
+    async with open_memory_nodes("worker@one", peer) as (worker, _):
+        await worker.connect(peer)
+        runtime_of(worker).cluster.locks.warn_if_local = True  # as `barnacle serve` does
+        for _ in range(2):
+            async with worker.lock("invoices"):
+                pass
+    assert caplog.text.count("start all workers with --strategy") == warnings
 
 
 async def test_worker_on_loopback_does_not_warn(tmp_path):
