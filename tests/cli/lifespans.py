@@ -184,7 +184,15 @@ async def undecorated():
 
 
 @asynccontextmanager
-async def cancelled_by_the_signal():
-    """The signal reaches the worker, and also ends the lifespan, before the worker has reacted."""
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
-    yield
+async def crashing_at_the_signal():
+    """A task fails in the instant after SIGTERM, as when the signal also ends its subprocess."""
+
+    async def crash():
+        while not Path("crash").exists():  # noqa: ASYNC240 - it is quick
+            await sleep(0.01)
+        signal.raise_signal(signal.SIGTERM)
+        raise KeyError("lost the subprocess")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(crash)
+        yield

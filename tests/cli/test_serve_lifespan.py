@@ -84,9 +84,8 @@ async def test_signal_is_not_a_loss(node, name, loop):
 
 
 @needs_posix("signals")
-async def test_signal_that_also_ends_the_lifespan_is_not_a_loss(node):
-    arguments = flags("cancelled_by_the_signal", "asyncio")
-    assert await reason_of_exit(node, arguments, STOP_SIGNAL) == "left"
+async def test_failure_just_after_the_signal_is_not_a_loss(node, tmp_path):
+    assert await reason_of_exit(node, flags("crashing_at_the_signal"), None, cwd=tmp_path) == "left"
 
 
 @on_both_loops

@@ -5,6 +5,7 @@ import math
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, MissedMessages, aio, open_node, open_pubsub
 from barnacle_trio._pubsub import subscription
@@ -273,13 +274,17 @@ async def test_unsubscribing_with_a_backlog_logs_nothing(autojump_clock, single_
 
 
 async def test_message_over_the_default_limits_can_wait(no_time_limit):
-    large = [0] * (Limits().max_elements + 1)
+    large = bytes(Limits().max_bytes)
     async with (
-        open_node(unique("py"), cookie=COOKIE, max_message=2**29) as node,
+        open_node(unique("py"), cookie=COOKIE, max_message=2 * len(large)) as node,
         open_pubsub(node, NAME) as pubsub,
         pubsub.subscribe("t", max_buffer_size=2) as messages,
     ):
-        send_burst(node, [0, 1, large])
+        send_burst(node, [0, 1])
+        await wait_all_tasks_blocked()
+        send_burst(node, [large])
+        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()
         assert await read(messages, 3) == [0, 1, large]
 
 
