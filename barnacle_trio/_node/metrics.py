@@ -49,7 +49,6 @@ class NodeMetrics:
         self._view = view
         self._processes = processes
         self._dialler = dialler
-        self._started_at = view.overview.journal.now().wall
         self._probe_replies = 0
         self._probe_reply_time = 0.0
         self._slowest_reply = SlidingMax()
@@ -188,7 +187,7 @@ class NodeMetrics:
 
         text = "Events that listeners lost because they were too slow."
         yield _counter("missed_events", "{event}", text, per_barnacle(attrgetter("missed")))
-        yield _gauge("start_timestamp", "s", "When this node was opened.", self._started_at)
+        yield _gauge("start_timestamp", "s", "When this node was opened.", self._view.started.wall)
         yield _gauge("read_timestamp", "s", "When these values were measured.", wall_time)
 
 

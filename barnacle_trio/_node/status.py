@@ -86,7 +86,7 @@ class StatusCollector:
         self._get_members = get_members
 
         self.overview = Overview(self._identity.name, connection=self._peers.get)
-        self._started = self.overview.journal.now()
+        self.started = self.overview.journal.now()
         self._peer_updates: Iterator[None] = iter(())
         self._next_health_check = 0.0
 
@@ -107,7 +107,7 @@ class StatusCollector:
         self._history: deque[tuple[int, int, int]] = deque(maxlen=HISTORY_LENGTH)
         self._min_connected = 0
         self._totals_at_step_start = _TrafficTotals()
-        self._step_deadline = self._started.clock + HISTORY_STEP
+        self._step_deadline = self.started.clock + HISTORY_STEP
 
     def record_peer_change(self, change: PeerChange) -> None:
         name = change.node
@@ -244,8 +244,8 @@ class StatusCollector:
                 hidden=self._hidden,
                 pid=os.getpid(),
                 version=__version__,
-                started=utc(self._started.wall),
-                up_s=now - self._started.clock,
+                started=utc(self.started.wall),
+                up_s=now - self.started.clock,
                 tls=self._network.tls,
                 port_mapper=self._network.port_mapper,
                 loop_late_s=self._loop_lag.maximum(now),

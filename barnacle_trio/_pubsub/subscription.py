@@ -4,10 +4,10 @@ Nothing ever waits for a subscriber, so a slow one harms only itself. Its channe
 limited size. Messages that do not fit are dropped, and a `MissedMessages` takes their place.
 
 But a whole burst arrives in one pass of the event loop, in which even a fast subscriber reads only
-one message. So the overflow first waits in a *backlog*, which keeps refilling the buffer. If
-the subscriber stops reading, or the backlog gets too old or too large, it is *flushed*: the newest
-messages get the free slots, and the others are dropped. The backlog leaves half of the buffer free
-for that, because the "done" that follows a burst would otherwise be dropped with it.
+one message. So the overflow first waits in a *backlog*, which keeps refilling the buffer. If the
+subscriber stops reading, or the backlog gets too old or too large, the backlog is *flushed*: its
+newest messages get the free slots, and the others are dropped. Refills leave half of the buffer
+free for that, because the "done" that follows a burst would otherwise be dropped with it.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ class Subscription:
             return False
         return True
 
-    def hold(self, message: Any, size: int) -> None:
-        """Add a message to the backlog. Call `advance` every `REFILL_PASSES` until it is empty."""
+    def hold(self, entry: tuple[Any, int]) -> None:
+        """Add a message and its size to the backlog, which then needs regular `advance` calls."""
         if not self.backlog:
             self._due_count = self._idle_passes = 0
             self._last_unread = self.limit
-        self.backlog.append((message, size))
-        self._backlog_bytes += size
+        self.backlog.append(entry)
+        self._backlog_bytes += entry[1]
         if self._backlog_bytes > MAX_BACKLOG_BYTES:
             self._flush()
 
@@ -120,7 +120,9 @@ class Subscription:
             self._send(self._take_oldest())
 
     def _count_unread(self) -> int:
-        return self.channel.statistics().current_buffer_used
+        """Return the used slots, minus the waiting readers, whose next messages need none."""
+        statistics = self.channel.statistics()
+        return statistics.current_buffer_used - statistics.tasks_waiting_receive
 
     def _take_oldest(self) -> Any:
         message, size = self.backlog.popleft()
@@ -139,8 +141,7 @@ class Subscription:
             self._send(MissedMessages(count))
 
     def _send(self, message: Any) -> None:
-        if self._missed:
-            self._report_missed()
+        self._report_missed()
         try:  # noqa: SIM105 - `suppress` would slow down every message
             self.channel.send_nowait(message)
         except (trio.BrokenResourceError, trio.ClosedResourceError):

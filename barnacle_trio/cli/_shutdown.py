@@ -94,9 +94,7 @@ class Shutdown:
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self.requested.set)
         # The two other exits write to stderr first, which blocks if nobody reads it.
-        with suppress(
-            RuntimeError
-        ):  # No thread can start: there are too many, or Python is exiting.
+        with suppress(RuntimeError):  # There are too many threads, or Python is exiting.
             _exit_after(seconds + 2 * LAST_RESORT_DELAY, FAILED)
 
         time.sleep(seconds)

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 import trio
@@ -66,6 +67,7 @@ async def test_subscriber_beside_a_stuck_one_gets_each_burst(autojump_clock, sin
     assert "max_buffer_size" in warning
 
 
+@pytest.mark.slow
 async def test_burst_from_the_same_node(autojump_clock, single_node, nursery):
     async def publish():
         for number in range(5000):
@@ -87,6 +89,37 @@ async def test_many_subscribers_get_a_burst(autojump_clock, single_node, max_buf
         for _ in range(10):
             await nursery.start(subscribe)
         send_burst(single_node, range(200))
+
+
+async def test_pool_of_readers_gets_a_burst_in_a_busy_loop(autojump_clock, single_node):
+    async def work():
+        async for message in messages:
+            received.append(message)
+
+    received = []
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t", max_buffer_size=2) as messages,
+        trio.open_nursery() as workers,
+    ):
+        for _ in range(20):
+            workers.start_soon(work)
+        send_burst(single_node, range(1000))
+        for _ in range(400):
+            autojump_clock.jump(0.001)
+            await trio.lowlevel.checkpoint()
+        workers.cancel_scope.cancel()
+    assert len(received) == 1000
+
+
+async def test_wide_burst_is_stored_once(autojump_clock, single_node):
+    async with open_pubsub(single_node, NAME) as pubsub, AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(pubsub.subscribe("t", max_buffer_size=2))
+        for number in range(3):
+            await pubsub.broadcast("t", number)
+        one, other = pubsub._subscriptions["t"]
+        assert one.backlog[0] is other.backlog[0]
 
 
 @pytest.mark.parametrize("is_local", [False, True])
@@ -246,6 +279,23 @@ async def test_burst_before_a_drain_arrives(autojump_clock, single_node, subscri
         await single_node.drain(0)
         await trio.sleep(1)
     assert received == [*range(200)]
+
+
+async def test_local_publisher_cannot_outlast_a_drain(autojump_clock, single_node, nursery):
+    async def publish():
+        with suppress(trio.ClosedResourceError):
+            while True:
+                await pubsub.direct_broadcast(single_node.name, "t", 1)
+
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t", max_buffer_size=2) as messages,
+    ):
+        nursery.start_soon(publish)
+        nursery.start_soon(single_node.drain, 0)
+        with trio.fail_after(2):
+            async for _ in messages:
+                autojump_clock.jump(0.0001)
 
 
 async def test_backlog_moves_during_shielded_cleanup(autojump_clock, single_node):
