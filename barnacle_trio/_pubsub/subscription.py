@@ -25,6 +25,8 @@ from barnacle_trio._compat import pickle_by_name
 REFILL_PASSES: Final = 4
 # A backlog is flushed if the subscriber takes more than this many seconds to get through it,
 MAX_BURST_DELAY: Final = 0.5
+# plus this many for each other subscriber with a backlog, since they take turns,
+DELAY_PER_SUBSCRIBER: Final = 0.002
 # or reads nothing for this many passes of the event loop,
 MAX_IDLE_PASSES: Final = 8
 # or if its messages, when encoded, are larger than this.
@@ -79,7 +81,7 @@ class Subscription:
         if self._backlog_bytes > MAX_BACKLOG_BYTES:
             self._flush()
 
-    def advance(self, now: float) -> None:
+    def advance(self, now: float, other_backlogs: int) -> None:
         """Refill the buffer from the backlog, or flush the backlog."""
         unread = self._count_unread()
         self._idle_passes = 0 if unread < self._last_unread else self._idle_passes + REFILL_PASSES
@@ -90,7 +92,7 @@ class Subscription:
 
         if self._due_count <= 0:
             self._due_count = len(self.backlog)
-            self._deadline = now + MAX_BURST_DELAY
+            self._deadline = now + MAX_BURST_DELAY + other_backlogs * DELAY_PER_SUBSCRIBER
         if now >= self._deadline or self._idle_passes >= MAX_IDLE_PASSES:
             self._flush()
 

@@ -91,6 +91,20 @@ async def test_many_subscribers_get_a_burst(autojump_clock, single_node, max_buf
         send_burst(single_node, range(200))
 
 
+async def test_subscribers_get_more_time_if_they_are_many(autojump_clock, single_node):
+    async def subscribe(task_status):
+        async with pubsub.subscribe("t", max_buffer_size=10) as messages:
+            task_status.started()
+            for number in range(50):
+                assert await messages.receive() == number
+                autojump_clock.jump(0.0001)
+
+    async with open_pubsub(single_node, NAME) as pubsub, trio.open_nursery() as nursery:
+        for _ in range(200):
+            await nursery.start(subscribe)
+        send_burst(single_node, range(50))
+
+
 async def test_pool_of_readers_gets_a_burst_in_a_busy_loop(autojump_clock, single_node):
     async def work():
         async for message in messages:
