@@ -296,20 +296,18 @@ async def test_burst_before_a_drain_arrives(autojump_clock, single_node, subscri
 
 
 async def test_local_publisher_cannot_outlast_a_drain(autojump_clock, single_node, nursery):
-    async def publish():
-        with suppress(trio.ClosedResourceError):
-            while True:
-                await pubsub.direct_broadcast(single_node.name, "t", 1)
-
+    """The subscriber sends itself a message for each one, so its backlog never empties."""
     async with (
         open_pubsub(single_node, NAME) as pubsub,
         pubsub.subscribe("t", max_buffer_size=2) as messages,
     ):
-        nursery.start_soon(publish)
+        send_burst(single_node, range(20))
         nursery.start_soon(single_node.drain, 0)
         with trio.fail_after(2):
             async for _ in messages:
-                autojump_clock.jump(0.0001)
+                autojump_clock.jump(0.002)
+                with suppress(trio.ClosedResourceError):
+                    await pubsub.direct_broadcast(single_node.name, "t", 1)
 
 
 async def test_backlog_moves_during_shielded_cleanup(autojump_clock, single_node):
