@@ -15,7 +15,15 @@ import trio
 from barnacle_trio._compat import add_legacy_names
 from barnacle_trio._errors import DiscoveryError, PeerUnreachable
 from barnacle_trio._names import NodeName
-from barnacle_trio._strategy import Discovery, LeavingStrategy, ServedStrategy, Strategy, discover
+from barnacle_trio._strategy import (
+    EXPECTED_ERRORS,
+    AnyStrategy,
+    Discovery,
+    LeavingStrategy,
+    ServedStrategy,
+    discover,
+    run_in_thread,
+)
 from barnacle_trio._transport import (
     PeerChange,
     PeerDown,
@@ -24,6 +32,8 @@ from barnacle_trio._transport import (
     Transport,
     supports,
 )
+from barnacle_trio._util.callables import is_async
+from barnacle_trio._util.workarounds.loop_fallback import runs_in_loop
 
 
 class Hang:
@@ -283,16 +293,19 @@ def _require(condition: bool, message: str) -> None:
         raise AssertionError(message)
 
 
-async def check_strategy(strategy: Strategy, local: str) -> Discovery:
+async def check_strategy(strategy: AnyStrategy, local: str) -> Discovery:
     """Check that a strategy follows the strategy protocol, and return its first result.
 
-    The strategy is called once, then several times concurrently, and then in a cancelled scope. If
-    it has a ``serve`` method, that is started and cancelled too. Failed discovery is accepted,
-    because the strategy's source may be down.
+    The strategy is called once, then several times concurrently, and then in a cancelled scope. A
+    plain function need not honour the cancellation, because a barnacle abandons its thread. If the
+    strategy has a ``serve`` method, that is started and cancelled too. Failed discovery is
+    accepted, because the strategy's source may be down.
 
     Raises:
-      AssertionError: the strategy violates the protocol; the message says how.
-      Exception: the strategy raised an unexpected exception, which a barnacle would treat as a bug.
+      ExceptionGroup: it contains an `AssertionError` if the strategy violates the protocol; the
+        message says how. Or it contains an unexpected exception of the strategy, which a barnacle
+        would treat as a bug.
+      AssertionError: ``serve`` was slow to honour its cancellation.
     """
     name = NodeName(local)
     async with trio.open_nursery() as nursery:
@@ -326,7 +339,7 @@ async def check_strategy(strategy: Strategy, local: str) -> Discovery:
     return result
 
 
-async def _check_discovery(strategy: Strategy, name: NodeName) -> Discovery:
+async def _check_discovery(strategy: AnyStrategy, name: NodeName) -> Discovery:
     try:
         with trio.fail_after(OPERATION_TIMEOUT):
             result = await discover(strategy, name)
@@ -339,19 +352,27 @@ async def _check_discovery(strategy: Strategy, name: NodeName) -> Discovery:
     return result
 
 
-async def _check_cancellation(strategy: Strategy, name: NodeName) -> None:
-    started_at = trio.current_time()
-    with trio.CancelScope() as scope:  # noqa: ASYNC912 - the checkpoint is what is being tested
-        scope.cancel("checking that cancellation is honoured")
-        try:
-            await strategy(name)
-        except DiscoveryError:
-            return  # A strategy may fail before its first checkpoint.
+async def _check_cancellation(strategy: AnyStrategy, name: NodeName) -> None:
+    try:
+        if is_async(strategy) or runs_in_loop(strategy):
+            result = strategy(name)
+        else:  # It may return a coroutine, which Trio accepts from a thread only inside a list.
+            [result] = await run_in_thread(id(strategy), lambda: [strategy(name)])
+        if not inspect.isawaitable(result):
+            return
+
+        started_at = trio.current_time()
+        with trio.CancelScope() as scope:  # noqa: ASYNC912 - the checkpoint is what is being tested
+            scope.cancel("checking that cancellation is honoured")
+            await result
+    except (DiscoveryError, *EXPECTED_ERRORS):
+        return  # A strategy may fail before its first checkpoint.
 
     elapsed = trio.current_time() - started_at
     _require(
         scope.cancelled_caught,
-        "the strategy returned without a checkpoint, or swallowed a cancellation",
+        "the strategy returned without a checkpoint, or swallowed a cancellation. If it awaits "
+        "only a mock, start it with `await trio.lowlevel.checkpoint()`",
     )
     _require(
         elapsed <= CANCELLATION_TIMEOUT,

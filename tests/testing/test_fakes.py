@@ -144,6 +144,22 @@ async def test_good_strategy_passes(autojump_clock):
     assert served.leave_count == 1
 
 
+@pytest.mark.parametrize(
+    "strategy",
+    [lambda _local: [A], lambda _local: iter([A]), lambda local: ScriptedStrategy([A])(local)],
+    ids=["list", "iterator", "coroutine"],
+)
+async def test_plain_function_passes(strategy, autojump_clock):
+    assert (await check_strategy(strategy, LOCAL)).nodes == {A}
+
+
+async def test_plain_function_whose_source_is_down_passes(tmp_path):
+    def from_a_file(_local):
+        return (tmp_path / "missing").read_text().split()
+
+    assert (await check_strategy(from_a_file, LOCAL)).kind == "failed"
+
+
 async def never_yields(_local):  # noqa: ASYNC124
     return [A]
 
@@ -167,6 +183,8 @@ async def slow_to_cancel(_local):
     ("bad", "error", "message"),
     [
         (never_yields, AssertionError, "without a checkpoint"),
+        (never_yields, AssertionError, r"start it with `await trio\.lowlevel\.checkpoint"),
+        (lambda local: never_yields(local), AssertionError, "without a checkpoint"),
         (hides_cancellation, AssertionError, "swallowed a cancellation"),
         (slow_to_cancel, AssertionError, "to honour a cancellation"),
         (ScriptedStrategy(["no name"]), AssertionError, "invalid node names"),
