@@ -445,7 +445,7 @@ async def test_broken_watch_is_restarted(autojump_clock, kube, monkeypatch, name
 
 
 @pytest.mark.parametrize("sent", [b"", chunk(b" ")], ids=["nothing", "blanks"])
-async def test_idle_watch_is_restarted(autojump_clock, kube, sent):
+async def test_idle_watch_causes_a_new_list(autojump_clock, kube, sent):
     kube.always["watch"] = repeat_forever(head(200, CHUNKED), sent)
     async with serving(kube.strategy()) as served:
         await trio.sleep(200)
@@ -455,4 +455,4 @@ async def test_idle_watch_is_restarted(autojump_clock, kube, sent):
         assert (await served.ask()).nodes == {FIRST}
         await trio.sleep(150)
         assert (await served.ask()).nodes == {FIRST, SECOND}
-    assert len(kube.asked("list")) == 1
+    assert len(kube.asked("list")) == 3
