@@ -8,6 +8,9 @@ one message. So the overflow first waits in a *backlog*, which keeps refilling t
 subscriber stops reading, or the backlog gets too old or too large, the backlog is *flushed*: its
 newest messages get the free slots, and the others are dropped. Refills leave half of the buffer
 free for that, because the "done" that follows a burst would otherwise be dropped with it.
+
+A subscriber that empties its buffer may be reading in batches, each of which has a fixed cost, such
+as a commit. So its buffer is refilled almost completely, and it may pause after a batch.
 """
 
 from __future__ import annotations
@@ -27,10 +30,12 @@ REFILL_PASSES: Final = 4
 MAX_BURST_DELAY: Final = 0.5
 # plus this many for each other subscriber with a backlog, since they take turns,
 DELAY_PER_SUBSCRIBER: Final = 0.002
-# or reads nothing for this many passes of the event loop,
+# or pauses for this many passes of the event loop for each message that it has just read,
 MAX_IDLE_PASSES: Final = 8
 # or if its messages, when encoded, are larger than this.
 MAX_BACKLOG_BYTES: Final = 128 * 1024 * 1024
+# A refill of an emptied buffer with at least this many slots leaves only 2 % of them free.
+MIN_BATCH_BUFFER: Final = 100
 # Seconds between two checks whether a subscriber that has lost messages has caught up.
 MISSED_CHECK_INTERVAL: Final = 0.5
 
@@ -53,8 +58,9 @@ class Subscription:
     _backlog_bytes: int = 0
     _due_count: int = 0  # how many messages must leave the backlog by the deadline
     _deadline: float = 0.0
-    _idle_passes: int = 0
+    _passes_left: int = 0
     _last_unread: int = 0
+    _was_emptied: bool = False  # whether the subscriber's last read in a burst emptied the buffer
     _missed: int = 0
 
     def try_put(self, message: Any) -> bool:
@@ -62,6 +68,7 @@ class Subscription:
         if self.backlog:
             return False
 
+        self._was_emptied = False
         needed_slots = 2 if self._missed else 1  # MissedMessages takes a slot too
         if self._count_unread() + needed_slots <= self.limit:
             self._send(message)
@@ -74,7 +81,8 @@ class Subscription:
     def hold(self, entry: tuple[Any, int]) -> None:
         """Add a message and its size to the backlog, which then needs regular `advance` calls."""
         if not self.backlog:
-            self._due_count = self._idle_passes = 0
+            self._due_count = 0
+            self._passes_left = MAX_IDLE_PASSES
             self._last_unread = self.limit
         self.backlog.append(entry)
         self._backlog_bytes += entry[1]
@@ -84,8 +92,15 @@ class Subscription:
     def advance(self, now: float, other_backlogs: int) -> None:
         """Refill the buffer from the backlog, or flush the backlog."""
         unread = self._count_unread()
-        self._idle_passes = 0 if unread < self._last_unread else self._idle_passes + REFILL_PASSES
-        while self.backlog and 2 * unread < self.limit:
+        if unread < self._last_unread:
+            self._passes_left = (self._last_unread - unread) * MAX_IDLE_PASSES
+            self._was_emptied = unread <= 0
+        else:
+            self._passes_left -= REFILL_PASSES
+
+        may_read_batches = unread <= 0 and self.limit >= MIN_BATCH_BUFFER
+        reserved_slots = self.limit // 50 if may_read_batches else self.limit // 2
+        while self.backlog and unread < self.limit - reserved_slots:
             self._send(self._take_oldest())
             unread += 1
         self._last_unread = unread
@@ -93,7 +108,7 @@ class Subscription:
         if self._due_count <= 0:
             self._due_count = len(self.backlog)
             self._deadline = now + MAX_BURST_DELAY + other_backlogs * DELAY_PER_SUBSCRIBER
-        if now >= self._deadline or self._idle_passes >= MAX_IDLE_PASSES:
+        if now >= self._deadline or self._passes_left <= 0:
             self._flush()
 
     async def watch(self) -> None:
@@ -104,6 +119,18 @@ class Subscription:
             if self._count_unread() + 1 < self.limit:
                 self._report_missed()
             self.is_watched = self._missed > 0
+
+    def count_unseen(self) -> int:
+        """Return how many messages of a burst remain, if the subscriber last saw an empty buffer.
+
+        The subscriber cannot see the backlog, so it may think that it has read everything.
+        """
+        unread = self._count_unread()
+        if unread <= 0:
+            return len(self.backlog)
+        if self._was_emptied and unread == self._last_unread:  # Only a refill has followed.
+            return unread + len(self.backlog)
+        return 0
 
     def close(self) -> None:
         """End the channel, after everything that fits and a report of the rest."""
