@@ -87,9 +87,13 @@ class Lifespan:
             nursery.start_soon(run_work, value)  # It inherits the lifespan's context variables.
             try:
                 await shutdown.requested.wait()
+            except trio.Cancelled as cancelled:
+                # If a task of the lifespan has failed, the source is its nursery. A deadline or a
+                # call of `cancel` is a planned exit. On asyncio, the source is unknown.
+                shutdown.request(is_failure=guest is not None or cancelled.source == "nursery")
+                raise
             finally:
-                # If this request is the first, a task of the lifespan has failed and cancelled us.
-                shutdown.request(is_failure=True)
+                shutdown.request()
                 # A function that is stuck keeps the node open, but must not prevent the cleanup.
                 with trio.move_on_after(shutdown.grace + EXIT_DELAY, shield=True):
                     await work_has_ended.wait()

@@ -24,6 +24,11 @@ async def sleep(seconds):
     await (trio if trio.lowlevel.in_trio_task() else asyncio).sleep(seconds)
 
 
+async def wait_for_crash_file():
+    while not Path("crash").exists():  # noqa: ASYNC240 - it runs on either loop
+        await sleep(0.01)
+
+
 @remote
 def search() -> str:
     return "declaration"
@@ -54,8 +59,7 @@ async def crashing():
     """A task fails when the file `crash` appears."""
 
     async def crash():
-        while not Path("crash").exists():  # noqa: ASYNC240 - it runs on either loop
-            await sleep(0.01)
+        await wait_for_crash_file()
         raise KeyError("lost the broker")
 
     if trio.lowlevel.in_trio_task():
@@ -188,11 +192,36 @@ async def crashing_at_the_signal():
     """A task fails in the instant after SIGTERM, as when the signal also ends its subprocess."""
 
     async def crash():
-        while not Path("crash").exists():  # noqa: ASYNC240 - it is quick
-            await sleep(0.01)
+        await wait_for_crash_file()
         signal.raise_signal(signal.SIGTERM)
         raise KeyError("lost the subprocess")
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(crash)
+        yield
+
+
+@asynccontextmanager
+async def cancelling():
+    """The lifespan cancels itself when the file `crash` appears."""
+
+    async def cancel():
+        await wait_for_crash_file()
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cancel)
+        yield
+
+
+@asynccontextmanager
+async def expiring():
+    """The deadline of the lifespan is just after the file `crash` appears."""
+
+    async def set_deadline():
+        await wait_for_crash_file()
+        nursery.cancel_scope.relative_deadline = 0.01
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(set_deadline)
         yield

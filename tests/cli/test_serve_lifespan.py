@@ -77,6 +77,11 @@ async def test_failed_task_is_a_loss(node, tmp_path, loop):
     assert await reason_of_exit(node, flags("crashing", loop), None, cwd=tmp_path) == "lost"
 
 
+@pytest.mark.parametrize("name", ["cancelling", "expiring"])
+async def test_planned_exit_on_trio_is_not_a_loss(node, tmp_path, name):
+    assert await reason_of_exit(node, flags(name), None, cwd=tmp_path) == "left"
+
+
 @on_both_loops
 @pytest.mark.parametrize("name", ["lifespan", "failing_exit"])
 async def test_signal_is_not_a_loss(node, name, loop):
