@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -188,7 +189,7 @@ class NodeMetrics:
         text = "Events that listeners lost because they were too slow."
         yield _counter("missed_events", "{event}", text, per_barnacle(attrgetter("missed")))
         yield _gauge("start_timestamp", "s", "When this node was opened.", self._view.started.wall)
-        yield _gauge("read_timestamp", "s", "When these values were measured.", wall_time)
+        yield _read_timestamp(wall_time)
 
 
 def _direction_samples(sent: int, received: int) -> list[Sample]:
@@ -209,6 +210,7 @@ def _metric(
 
 _gauge = partial(_metric, "gauge")
 _counter = partial(_metric, "counter")
+_read_timestamp = partial(_gauge, "read_timestamp", "s", "When these values were measured.")
 
 
 class MetricsWriter:
@@ -238,6 +240,7 @@ class MetricsWriter:
         self._loop_is_blocked = False
         # None until the node has closed. Then the last measurement, if there ever was a reader.
         self.final_metrics: tuple[Metric, ...] | None = None
+        self.closed_metrics: tuple[Metric, ...] = ()  # What Prometheus gets from a closed node.
 
     def read(self) -> tuple[Metric, ...]:
         """Return the latest metrics, and restart the periodic refresh if it has stopped."""
@@ -275,6 +278,7 @@ class MetricsWriter:
             if self._latest_metrics:
                 self._refresh()
             self.final_metrics = self._latest_metrics
+            self.closed_metrics = (_read_timestamp(time.time()),)
             self._latest_metrics = ()
             self.histograms = ()
             self._is_current.set()

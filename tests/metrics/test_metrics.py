@@ -1,6 +1,7 @@
 """Tests of metrics: their values, export formats and thread safety, and the Grafana examples."""
 
 import json
+import os
 import re
 import subprocess
 import threading
@@ -23,10 +24,11 @@ from barnacle_trio import ConnectError, metrics, open_barnacle
 from barnacle_trio._node.metrics import MetricsWriter
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._status.model import Condition
-from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy
+from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_client
 from tests.remote.shop import nap
 from tests.support.barnacles import settle
 from tests.support.cluster_lab import open_all
+from tests.support.platforms import needs_posix
 from tests.support.process import ROOT
 from tests.support.programs import require_program
 
@@ -71,6 +73,39 @@ async def test_start_timestamp_changes_only_with_a_new_node(autojump_clock):
             assert before <= started <= time.time()
             await trio.sleep(60)
             assert metric_value(node, "barnacle_start_timestamp_seconds") == started
+
+
+@pytest.mark.parametrize("was_scraped", [False, True])
+async def test_closed_node_exports_only_when_it_closed(autojump_clock, network, was_scraped):
+    registry = CollectorRegistry()
+    async with network.open_node(HUB) as node:
+        registry.register(metrics.PrometheusCollector(node))
+        if was_scraped:
+            assert len(parse_series(metrics.prometheus_text(node))) > 1
+        closing_at = time.time()
+    closed_at = time.time()
+
+    series = parse_series(metrics.prometheus_text(node))
+    [((name, _labels), timestamp)] = series.items()
+    assert name == "barnacle_read_timestamp_seconds"
+    assert closing_at <= timestamp <= closed_at
+    assert parse_series(generate_latest(registry).decode()) == series
+    assert metrics.read_metrics(node) == ()
+
+
+@pytest.mark.slow
+@needs_posix("fork")
+@pytest.mark.filterwarnings("ignore:.* is multi-threaded:DeprecationWarning")
+def test_closed_or_forked_blocking_client_exports_nothing():
+    with open_client(nap) as client:
+        client.run(nap, 0)
+        assert "barnacle_read_timestamp_seconds" in metrics.prometheus_text(client)
+
+        pid = os.fork()
+        if pid == 0:
+            os._exit(1 if metrics.prometheus_text(client) else 0)
+        assert os.waitpid(pid, 0) == (pid, 0)
+    assert metrics.prometheus_text(client) == ""
 
 
 async def test_only_missing_peers_add_series(autojump_clock):
