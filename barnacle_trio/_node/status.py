@@ -232,6 +232,7 @@ class StatusCollector:
             left=left,
             left_out=left_out,
             stuck_calls=[call.describe() for call in self._running if call.is_stuck],
+            is_paused=overview.is_paused,
         )
         # These concern the node itself. They leave the level, and so exit codes, unchanged.
         warnings = (StatusFinding(None, None, text) for text in self._warnings(now))

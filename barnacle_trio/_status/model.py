@@ -29,7 +29,8 @@ Condition: TypeAlias = Literal[
 - ``up``: the peer is connected.
 - ``left``: the peer left the cluster, and is no longer listed or left less than 5 minutes ago.
 - ``gone``: the peer is neither connected nor wanted.
-- ``away``: the peer was connected before, and this node is reconnecting to it.
+- ``away``: the peer was connected before, and this node is reconnecting to it, or will do so after
+  a pause.
 - ``absent``: the peer is listed, but has never been connected since this node started.
 """
 Level: TypeAlias = Literal["stopped", "cut_off", "needs_you", "mending", "alone", "whole"]
@@ -125,6 +126,7 @@ class PeerStatus:
     - ``failures``, ``last_error``, ``error``: the number of consecutive failed dials and the last
       error. They cover only the current outage.
     - ``next_attempt``: the time of the next dial, on Trio's clock.
+    - ``next_dial_in_s``: the time until that dial. None while only paused barnacles want the peer.
     - ``flaps``, ``downs``: how many times the peer has gone down.
     - ``condition``: the human-readable condition. It began at ``since_utc``, ``for_s`` seconds ago.
     - ``reason``: why the peer is down.
@@ -278,6 +280,7 @@ class DiscoveryStatus:
 
     - ``named``: how many peers the last successful result listed. None before the first one.
     - ``pruning_postponed``: why unlisted nodes stay connected for longer than ``prune_after``.
+    - ``ignored``: describes one of the invalid names in the last result, if there were any.
     """
 
     strategy: str
@@ -290,6 +293,7 @@ class DiscoveryStatus:
     failing_s: float | None = None
     next_in_s: float | None = None
     pruning_postponed: str | None = None
+    ignored: str | None = None
 
 
 @pickle_by_name

@@ -28,7 +28,7 @@ _LOSS_LABELS: dict[str | None, str] = {
     "left": "left the cluster",
     "replaced": "restarted",
     "closed_by_us": "disconnected by this program",
-    "pruned": "disconnected",
+    "pruned": "disconnected because discovery no longer listed it",
 }
 
 
@@ -196,9 +196,10 @@ def _discovery_lines(
             parts.append(state)
         yield f"discovery {', '.join(parts)}"
 
-        postponed = discovery.get("pruning_postponed")  # Older nodes lack this key.
-        if postponed is not None and postponed != discovery["error"]:
-            yield f"discovery {prefix}{postponed}"
+        for key in ("pruning_postponed", "ignored"):
+            note = discovery.get(key)  # Older nodes lack these keys.
+            if note is not None and note != discovery["error"]:
+                yield f"discovery {prefix}{note}"
 
 
 def _describe_discovery(discovery: dict[str, Any], warnings: Sequence[str]) -> str:

@@ -289,6 +289,41 @@ def test_pause_shows_in_all_tabs(cluster):
     expect(one.locator("#action-result")).to_contain_text("Refreshed: no new nodes")
 
 
+def test_peer_that_is_lost_in_a_pause_is_not_reconnecting(cluster):
+    page = cluster.open(SHOP, CART, control=True)
+    cart = cluster.run(CART)
+    expect(row(page, "cart").locator(".condition")).to_have_text("up")
+    page.click("#pause")
+    page.get_by_text("15 minutes").click()
+    expect(page.locator("#paused")).to_be_visible()
+
+    cart.process.kill()
+    expect(page.locator("#findings")).to_contain_text("it is not dialled until the pause ends")
+    reason = row(page, "cart").locator(".reason")
+    expect(reason).to_have_text("connection lost")
+    expect(page.locator("body")).not_to_contain_text(re.compile("reconnecting|retrying|network"))
+
+    page.click("#resume")
+    expect(reason).to_contain_text(re.compile("reconnecting|retrying"))
+    expect(page.locator("#findings")).not_to_contain_text("pause")
+
+
+@pytest.mark.parametrize(
+    ("names", "merge_error", "cause"),
+    [
+        ([CART], "timeout", "Partial result: registry(): TimeoutError."),
+        ([CART], "bug", ": KeyError: 'nodes'."),
+        (["<b>127.0.3.8</b>"], None, "Ignored '<b>127.0.3.8</b>', which is not a name"),
+    ],
+    ids=["timeout", "bug", "address"],
+)
+def test_discovery_problem_names_its_cause(cluster, names, merge_error, cause):
+    page = cluster.open(SHOP, *names, barnacle_options={"merge_error": merge_error})
+    problem = page.locator("#discovery .problem")
+    expect(problem).to_be_visible()
+    expect(problem).to_contain_text(cause)
+
+
 def test_grouping_and_filtering(cluster):
     many = [f"web-{number}@127.0.4.{number}" for number in range(1, 46)]
     page = cluster.open(SHOP, CART, *many)

@@ -43,7 +43,7 @@ from tests.support.memory_pairs import A, B, C
 from tests.support.strategies import Source
 
 HOUR = 3600.0
-WANTED = {"wanted": True, "listed": True, "quarantined": False, "error": None}
+WANTED = {"wanted": True, "listed": True, "quarantined": False, "error": None, "paused": False}
 CONNECTION_DEFAULTS = dict.fromkeys(_CONNECTION_FIELDS, 0)
 
 

@@ -16,7 +16,16 @@ from typing import Literal
 
 import trio
 
-from barnacle_trio import Atom, BarnacleError, FixedPort, open_barnacle, open_node, remote
+from barnacle_trio import (
+    Atom,
+    BarnacleError,
+    DiscoveryError,
+    FixedPort,
+    merge,
+    open_barnacle,
+    open_node,
+    remote,
+)
 from barnacle_trio.page import serve_page
 from tests.support.programs import require_program
 
@@ -68,11 +77,16 @@ MAX_MESSAGE_RATE = 300  # messages a second
 
 
 class Registry:
-    def __init__(self, names):
+    def __init__(self, names, error=None):
         self.names = names
+        self.error = error
 
     async def __call__(self, _local):
         await trio.lowlevel.checkpoint()
+        if self.error == "timeout":
+            raise DiscoveryError("") from TimeoutError()
+        if self.error == "bug":
+            raise KeyError("nodes")
         return self.names
 
     def __repr__(self):
@@ -159,6 +173,7 @@ async def main(
     chats=False,
     serves=(),
     calls=(),
+    merge_error=None,
     **options,
 ):
     """Print the port of the page (0 if there is none), and run nodes until standard input ends.
@@ -166,8 +181,12 @@ async def main(
     All nodes listen on the same port, each at its own address. Discovery returns ``everybody``.
     ``page`` holds the arguments for the first node's page, and ``options`` those for the barnacles.
     Each node ``serves`` some `FUNCTIONS`, and has a task for each item of ``calls``, which holds
-    the arguments of `keep_calling`.
+    the arguments of `keep_calling`. ``merge_error`` adds a source that fails: "timeout" or "bug".
     """
+    strategy = Registry(everybody)
+    if merge_error is not None:
+        strategy = merge(strategy, Registry((), merge_error))
+
     settings = {"cookie": cookie, "epmd": FixedPort(port), "failure_timeout": failure_timeout}
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         nodes = {}
@@ -175,7 +194,7 @@ async def main(
             node = await stack.enter_async_context(open_node(name, **settings))
             nodes[name] = node
             if len(nodes) == 1 or all_discover:
-                await stack.enter_async_context(open_barnacle(Registry(everybody), node, **options))
+                await stack.enter_async_context(open_barnacle(strategy, node, **options))
             if chats:
                 nursery.start_soon(send_traffic, node)
             if serves:

@@ -208,9 +208,10 @@ function describeLastSuccess(discovery) {
   return discovery.answer === "partial" ? `${age} ago, partial` : `${age} ago`;
 }
 
-function describeDiscoveryProblem({failing_s: failing, error, pruning_postponed: postponed}) {
+function describeDiscoveryProblem({answer, failing_s: failing, error, pruning_postponed: postponed, ignored}) {
   if (failing !== null) return `Failing for ${formatDuration(failing)}: ${error}. Existing connections are kept.`;
-  return postponed ? `${postponed[0].toUpperCase()}${postponed.slice(1)}.` : null;
+  const problems = [answer === "partial" && `partial result: ${error}`, postponed, ignored].filter(Boolean);
+  return problems.map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`).join(" ") || null;
 }
 
 function drawDiscovery() {

@@ -1,0 +1,139 @@
+"""What the log and the status say about a user's strategy that does not work."""
+
+import logging
+from itertools import cycle
+
+import pytest
+import trio
+
+from barnacle_trio import DiscoveryError, epmd, fallback, merge, open_barnacle
+from barnacle_trio._status.render import render_text
+from barnacle_trio.testing import ScriptedStrategy
+from tests.support.memory_pairs import B
+
+
+class ReadTimeout(Exception):
+    """Like the timeouts of HTTP clients, this is raised without a text."""
+
+
+async def timeout(_local):
+    await trio.lowlevel.checkpoint()
+    try:
+        raise ReadTimeout
+    except ReadTimeout as error:
+        raise DiscoveryError(str(error)) from error
+
+
+async def timeout_with_prefix(_local):
+    await trio.lowlevel.checkpoint()
+    try:
+        raise ReadTimeout
+    except ReadTimeout as error:
+        raise DiscoveryError(f"inventory: {error}")  # noqa: B904 - users forget the cause too
+
+
+def bug(_local):
+    return {"items": []}["nodes"]
+
+
+def addresses(_local):
+    return ["10.0.0.12", "10.0.0.11"]
+
+
+def in_a_nursery(strategy):
+    async def run_concurrently(local):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(strategy, local)
+
+    return run_concurrently
+
+
+def discovery_lines(node):
+    lines = render_text(node.status().as_json()).splitlines()
+    return "\n".join(line for line in lines if line.startswith("discovery"))
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda strategy: strategy,
+        lambda strategy: merge(strategy, strategy),
+        lambda strategy: merge(strategy, epmd([B])),
+        lambda strategy: fallback(ScriptedStrategy(OSError("down")), strategy),
+    ],
+    ids=["only", "merge", "merge with one that works", "fallback"],
+)
+@pytest.mark.parametrize(
+    ("strategy", "cause"),
+    [
+        (timeout, "ReadTimeout"),
+        (timeout_with_prefix, "inventory: ReadTimeout"),
+        (in_a_nursery(timeout), "ReadTimeout"),
+        (bug, "KeyError: 'nodes'"),
+        (in_a_nursery(ScriptedStrategy(KeyError("nodes"))), "KeyError: 'nodes'"),
+        (addresses, "10.0.0.11"),
+    ],
+    ids=["timeout", "prefix", "timeout in a group", "bug", "bug in a group", "addresses"],
+)
+async def test_log_and_status_name_the_cause(autojump_clock, a, b, caplog, wrap, strategy, cause):
+    async with open_barnacle(wrap(strategy), a):
+        await trio.sleep(1)
+        assert discovery_lines(a).count(cause) in (1, 2)  # `merge` names it for each part.
+    assert cause in caplog.text
+
+
+async def test_fallback_logs_the_cause(autojump_clock, a, b, caplog):
+    async with open_barnacle(fallback(timeout, epmd([B])), a) as barnacle:
+        await barnacle.wait_for_nodes(1)
+    assert "timeout: ReadTimeout; falling back to" in caplog.text
+
+
+async def test_invalid_name_is_an_error_only_without_valid_ones(autojump_clock, a, b):
+    async def refresh(*names):
+        strategy.answer = names
+        await barnacle.refresh()
+        return a.status().barnacles[0].discovery
+
+    strategy = ScriptedStrategy([])
+    async with open_barnacle(strategy, a) as barnacle:
+        discovery = await refresh("10.0.0.11")
+        assert "'10.0.0.11'" in discovery.error
+        assert discovery_lines(a).count("10.0.0.11") == 1
+
+        discovery = await refresh("10.0.0.11", B)
+        assert discovery.error is None
+        assert "'10.0.0.11'" in discovery.ignored
+
+        discovery = await refresh(B)
+        assert (discovery.error, discovery.ignored) == (None, None)
+
+
+async def test_object_without_repr_is_named_after_its_class(autojump_clock, a):
+    class Inventory:
+        def __call__(self, _local):
+            return []
+
+    async with open_barnacle(Inventory(), a), open_barnacle(merge(Inventory()), a):
+        labels = [barnacle.discovery.strategy for barnacle in a.status().barnacles]
+    assert labels == ["Inventory", "merge(Inventory)"]
+
+
+async def test_recovery_from_a_bug_is_logged_once(autojump_clock, a, b, caplog):
+    caplog.set_level(logging.INFO)
+    async with open_barnacle(ScriptedStrategy([B], KeyError("nodes"), [B]), a):
+        await trio.sleep(60)
+    assert caplog.messages.count("[barnacle] discovery works again") == 1
+
+
+async def test_bug_in_every_second_round_does_not_flood_the_log(autojump_clock, a, caplog):
+    results = cycle([{"nodes": []}, {}])
+
+    async def unreliable(_local):
+        await trio.lowlevel.checkpoint()
+        return next(results)["nodes"]
+
+    caplog.set_level(logging.INFO)
+    async with open_barnacle(unreliable, a) as barnacle:
+        await trio.sleep(1800)
+        assert barnacle.status().restarts > 300
+    assert len(caplog.records) < 20
