@@ -63,6 +63,7 @@ async def test_one_caller_keeps_the_capacity(autojump_clock, work, load):
     assert sum(5 < time <= 10 for time in finished_at) >= 0.95 * 5 / RUN_TIME
 
 
+@pytest.mark.slow
 async def test_many_callers_with_one_call_each_keep_the_capacity(autojump_clock, work, monkeypatch):
     # Under overload, chance decides whose call is the freshest.
     monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
