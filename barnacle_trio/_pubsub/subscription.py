@@ -34,8 +34,10 @@ DELAY_PER_SUBSCRIBER: Final = 0.002
 MAX_IDLE_PASSES: Final = 8
 # or if its messages, when encoded, are larger than this.
 MAX_BACKLOG_BYTES: Final = 128 * 1024 * 1024
-# A refill of an emptied buffer with at least this many slots leaves only 2 % of them free.
+# A refill of an emptied buffer with at least this many slots leaves only 5 % of them free,
 MIN_BATCH_BUFFER: Final = 100
+# but at least this many. With fewer, a flush would leave no slot for the message after the burst.
+MIN_BATCH_RESERVE: Final = 20
 # Seconds between two checks whether a subscriber that has lost messages has caught up.
 MISSED_CHECK_INTERVAL: Final = 0.5
 
@@ -68,7 +70,6 @@ class Subscription:
         if self.backlog:
             return False
 
-        self._was_emptied = False
         needed_slots = 2 if self._missed else 1  # MissedMessages takes a slot too
         if self._count_unread() + needed_slots <= self.limit:
             self._send(message)
@@ -98,8 +99,9 @@ class Subscription:
         else:
             self._passes_left -= REFILL_PASSES
 
-        may_read_batches = unread <= 0 and self.limit >= MIN_BATCH_BUFFER
-        reserved_slots = self.limit // 50 if may_read_batches else self.limit // 2
+        reserved_slots = self.limit // 2
+        if unread <= 0 and self.limit >= MIN_BATCH_BUFFER:
+            reserved_slots = max(self.limit // 20, MIN_BATCH_RESERVE)
         while self.backlog and unread < self.limit - reserved_slots:
             self._send(self._take_oldest())
             unread += 1
@@ -120,17 +122,21 @@ class Subscription:
                 self._report_missed()
             self.is_watched = self._missed > 0
 
-    def count_unseen(self) -> int:
+    def count_unseen(self, now: float) -> int:
         """Return how many messages of a burst remain, if the subscriber last saw an empty buffer.
 
         The subscriber cannot see the backlog, so it may think that it has read everything.
         """
+        if not self.channel.statistics().open_receive_channels:  # Closing empties the buffer too.
+            return 0
+
         unread = self._count_unread()
         if unread <= 0:
             return len(self.backlog)
-        if self._was_emptied and unread == self._last_unread:  # Only a refill has followed.
-            return unread + len(self.backlog)
-        return 0
+
+        # The buffer can be refilled while the subscriber leaves, as it usually is on asyncio.
+        is_only_refilled = self._was_emptied and unread == self._last_unread
+        return unread + len(self.backlog) if is_only_refilled and now < self._deadline else 0
 
     def close(self) -> None:
         """End the channel, after everything that fits and a report of the rest."""

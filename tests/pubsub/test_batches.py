@@ -41,7 +41,7 @@ async def write_batches(messages, total, write, limit=math.inf):
     return batches
 
 
-@pytest.mark.parametrize(("total", "seconds"), [(1000, 0.05), (500, 0.1)])
+@pytest.mark.parametrize(("total", "seconds"), [(2000, 0.05), (1000, 0.1)])
 async def test_writer_that_blocks_gets_a_burst(autojump_clock, single_node, total, seconds):
     async def commit():
         autojump_clock.jump(seconds)
@@ -49,13 +49,13 @@ async def test_writer_that_blocks_gets_a_burst(autojump_clock, single_node, tota
 
     async with (
         open_pubsub(single_node, NAME) as pubsub,
-        pubsub.subscribe("t", max_buffer_size=100) as messages,
+        pubsub.subscribe("t", max_buffer_size=220) as messages,
     ):
         send_burst(single_node, range(total))
         batches = await write_batches(messages, total, commit)
 
     assert [*chain(*batches)] == [*range(total)]
-    assert max(map(len, batches)) <= 101  # The first message does not pass through the buffer.
+    assert max(map(len, batches)) <= 221  # The first message does not pass through the buffer.
 
 
 @pytest.mark.parametrize("limit", [10, 50, 100])
@@ -91,6 +91,26 @@ async def test_writer_that_stops_loses_the_backlog(autojump_clock, single_node):
     assert any(isinstance(message, MissedMessages) for message in received)
     assert received[-1] == 499
     assert count_accounted(received) == 500
+
+
+@pytest.mark.parametrize(("max_buffer_size", "following"), [(100, 1), (500, 1), (1000, 4)])
+async def test_messages_after_a_lost_burst_reach_a_writer(
+    autojump_clock, single_node, max_buffer_size, following
+):
+    total = 3 * max_buffer_size
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t", max_buffer_size=max_buffer_size) as messages,
+    ):
+        for number in range(max_buffer_size + 1):
+            await pubsub.broadcast("t", number)
+        send_burst(single_node, range(max_buffer_size + 1, total))
+        take_buffered(messages)
+        await trio.sleep(0.01)  # The backlog is flushed while the writer waits for its database.
+
+        for number in range(following):
+            await pubsub.broadcast("t", total + number)
+        assert take_buffered(messages)[-1] == total + following - 1
 
 
 async def test_reports_of_a_flush_and_of_the_close_both_fit(autojump_clock, single_node):
@@ -146,9 +166,17 @@ async def test_leaving_after_a_burst_gives_no_warning(autojump_clock, single_nod
         await start_burst(single_node, pubsub, 110)
         assert len(take_buffered(messages)) == 100
         await trio.sleep(1)
-        assert len(take_buffered(messages)) == 10
-        for number in range(unread):
-            await pubsub.broadcast("t", number)
+        assert len(take_buffered(messages, 10 - unread)) == 10 - unread
+    assert not caplog.records
+
+
+async def test_closing_the_channel_gives_no_warning(autojump_clock, single_node, caplog):
+    async with (
+        open_pubsub(single_node, NAME) as pubsub,
+        pubsub.subscribe("t", max_buffer_size=100) as messages,
+    ):
+        await start_burst(single_node, pubsub, 140)
+        messages.close()
     assert not caplog.records
 
 
