@@ -16,7 +16,6 @@ from barnacle_trio._compat import add_legacy_names
 from barnacle_trio._errors import DiscoveryError, PeerUnreachable
 from barnacle_trio._names import NodeName
 from barnacle_trio._strategy import (
-    EXPECTED_ERRORS,
     AnyStrategy,
     Discovery,
     LeavingStrategy,
@@ -358,15 +357,18 @@ async def _check_cancellation(strategy: AnyStrategy, name: NodeName) -> None:
             result = strategy(name)
         else:  # It may return a coroutine, which Trio accepts from a thread only inside a list.
             [result] = await run_in_thread(id(strategy), lambda: [strategy(name)])
-        if not inspect.isawaitable(result):
-            return
+    except Exception:
+        return  # The source may be down. The earlier calls have checked what the strategy raises.
+    if not inspect.isawaitable(result):
+        return
 
-        started_at = trio.current_time()
-        with trio.CancelScope() as scope:  # noqa: ASYNC912 - the checkpoint is what is being tested
-            scope.cancel("checking that cancellation is honoured")
+    started_at = trio.current_time()
+    with trio.CancelScope() as scope:  # noqa: ASYNC912 - the checkpoint is what is being tested
+        scope.cancel("checking that cancellation is honoured")
+        try:
             await result
-    except (DiscoveryError, *EXPECTED_ERRORS):
-        return  # A strategy may fail before its first checkpoint.
+        except DiscoveryError:
+            return  # A strategy may fail before its first checkpoint.
 
     elapsed = trio.current_time() - started_at
     _require(

@@ -170,6 +170,14 @@ async def hides_cancellation(_local):
     return [A]
 
 
+async def converts_cancellation(_local):
+    try:
+        await trio.sleep(1)
+    except trio.Cancelled:
+        raise OSError("interrupted") from None  # noqa: ASYNC104 - the check must find this
+    return [A]
+
+
 async def slow_to_cancel(_local):
     try:
         await trio.sleep(1)
@@ -186,6 +194,7 @@ async def slow_to_cancel(_local):
         (never_yields, AssertionError, r"start it with `await trio\.lowlevel\.checkpoint"),
         (lambda local: never_yields(local), AssertionError, "without a checkpoint"),
         (hides_cancellation, AssertionError, "swallowed a cancellation"),
+        (converts_cancellation, OSError, "interrupted"),
         (slow_to_cancel, AssertionError, "to honour a cancellation"),
         (ScriptedStrategy(["no name"]), AssertionError, "invalid node names"),
         (ScriptedStrategy(HANG), AssertionError, "did not return within"),
