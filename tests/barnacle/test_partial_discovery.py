@@ -122,6 +122,7 @@ async def test_failed_rounds_forget_nobody(autojump_clock):
         assert missing(world) == {PEER}
 
 
+@pytest.mark.slow
 async def test_only_the_latest_lost_peers_are_dialled(autojump_clock, monkeypatch, caplog):
     monkeypatch.setattr(plan, "MAX_DORMANT_PEERS", 2)
     monkeypatch.setattr(dials, "BURST_THRESHOLD", 2)

@@ -2,6 +2,7 @@
 
 import sys
 
+import pytest
 import trio
 
 from tests.remote.shop import open_cluster
@@ -13,6 +14,7 @@ FRAGILE = {
 }
 
 
+@pytest.mark.slow
 async def test_calls_and_streams_schedule_tasks_only_under_protection():
     unprotected = set()
 

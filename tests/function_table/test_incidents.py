@@ -400,9 +400,16 @@ INCIDENTS = {
     overload_makes_most_calls_time_out: (TIMING_OUT, f"{MOST} {TIMED_OUT}: add workers, .*"),
     one_worker_fails_and_the_other_has_some_timeouts: (FAILING, f"work: {ONE_FAILS}"),
 }
+SLOW_INCIDENTS = {one_worker_fails_at_low_rate}
 
 
-@pytest.mark.parametrize("incident", INCIDENTS)
+@pytest.mark.parametrize(
+    "incident",
+    [
+        pytest.param(incident, marks=[pytest.mark.slow] if incident in SLOW_INCIDENTS else [])
+        for incident in INCIDENTS
+    ],
+)
 async def test_incident_is_marked(autojump_clock, diagnose, incident):
     async with open_incident() as cluster:
         await incident(cluster)

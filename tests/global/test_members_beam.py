@@ -345,6 +345,7 @@ async def test_one_of_separated_members_isolates(beams):
         assert not has_event(a, "apart")
 
 
+@pytest.mark.slow
 async def test_audit_restores_forgotten_names(beams):
     one, two, three = beams
     async with open_local_member("a") as a, a.open_mailbox() as box:

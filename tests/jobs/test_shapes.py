@@ -12,7 +12,7 @@ from tests.lab.shapes.catalog import SHAPES
         "slow first call",
         "calls of 2 s beside run_many",
         "model behind a function",
-        "bad inputs beside a long call",
+        pytest.param("bad inputs beside a long call", marks=pytest.mark.slow),
         pytest.param("broken worker slots=1 callers=8", marks=pytest.mark.slow),
         pytest.param("broken worker slots=100, run_many", marks=pytest.mark.slow),
         pytest.param("linear batches, nested", marks=pytest.mark.slow),

@@ -261,6 +261,7 @@ async def test_calls_that_cannot_wait_a_second_cause_a_trial_too(autojump_clock)
         assert await call_repeatedly(caller, 10, timeout=0.2) == 1
 
 
+@pytest.mark.slow
 async def test_calls_that_time_out_while_they_wait_need_no_back_off(autojump_clock):
     async with open_beside_a_long_call() as caller:
         await call_repeatedly(caller, 100, seconds=BAD_INPUT, timeout=5)

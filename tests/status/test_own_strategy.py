@@ -88,6 +88,13 @@ async def test_fallback_logs_the_cause(autojump_clock, a, b, caplog):
     assert "timeout: ReadTimeout; falling back to" in caplog.text
 
 
+@pytest.mark.parametrize(("later", "nodes"), [([], set()), (DiscoveryError("empty"), {B})])
+async def test_merged_source_keeps_its_nodes_only_if_it_raises(autojump_clock, a, b, later, nodes):
+    async with open_barnacle(merge(ScriptedStrategy([B], later), epmd([a.name])), a) as barnacle:
+        await trio.sleep(120)
+        assert barnacle.nodes.value == nodes
+
+
 async def test_invalid_name_is_an_error_only_without_valid_ones(autojump_clock, a, b):
     async def refresh(*names):
         strategy.answer = names

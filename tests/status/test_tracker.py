@@ -457,6 +457,7 @@ def alone_warnings(caplog):
         (lambda: merge(epmd([A]), gossip(insecure=True)), "multicast"),
         (lambda: kubernetes("app=shop"), "labels of the Service"),
         (lambda: merge(epmd([A]), kubernetes("app=shop", watch=False)), "not_ready="),
+        (lambda: merge(epmd([A]), kubernetes("app=shop", watch=False)), "publishNotReady"),
     ],
 )
 async def test_alone_warning_is_logged_once(make_strategy, expected, caplog, autojump_clock):
