@@ -198,9 +198,10 @@ def test_asyncio_subscriber_that_leaves(monkeypatch, caplog, is_cancelled, warni
         async with (
             MemoryNetwork().open_node("a@host") as node,
             aio.open_pubsub(node, NAME) as pubsub,
-            asyncio.TaskGroup() as tasks,
         ):
-            tasks.create_task(export(node, pubsub))
+            task = asyncio.create_task(export(node, pubsub))
+            await asyncio.wait([task])
+            assert task.cancelled() if is_cancelled else task.result() is None
 
     asyncio.run(main())
     assert ["400 messages" in message for message in caplog.messages] == [True] * warnings

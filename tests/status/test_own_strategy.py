@@ -42,7 +42,7 @@ def addresses(_local):
 
 def in_a_nursery(strategy):
     async def run_concurrently(local):
-        async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery:  # noqa: ASYNC112 - it makes the group
             nursery.start_soon(strategy, local)
 
     return run_concurrently
