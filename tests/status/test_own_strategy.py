@@ -13,7 +13,7 @@ from tests.support.memory_pairs import B
 
 
 class ReadTimeout(Exception):
-    """Like the timeouts of HTTP clients, this is raised without a text."""
+    """Like the timeouts of HTTP clients, this is raised without a message."""
 
 
 async def timeout(_local):
