@@ -29,4 +29,7 @@ trio_internals     ``_cancel_status`` and ``_pending_excs``        execution/tes
 
 Two more are in `_conversion`, with tests in conversion/: `hints.qualifier_of` reads the ``_name``
 of a typing form, and `record_classes` recognizes generated methods by their file name.
+
+Another is in `cli._lifespan`, with tests in cli/test_serve_lifespan.py: it compares
+``Cancelled.source`` with ``"nursery"``, which Trio does not document.
 """
