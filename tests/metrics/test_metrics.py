@@ -75,6 +75,13 @@ async def test_start_timestamp_changes_only_with_a_new_node(autojump_clock):
             assert metric_value(node, "barnacle_start_timestamp_seconds") == started
 
 
+async def test_read_timestamp_is_wall_clock_time(autojump_clock, network):
+    """The alert ``BarnacleBlind`` compares it with the time of the scrape."""
+    before = time.time()
+    async with network.open_node(HUB) as node:
+        assert before <= metric_value(node, "barnacle_read_timestamp_seconds") <= time.time()
+
+
 @pytest.mark.parametrize("was_scraped", [False, True])
 async def test_closed_node_exports_only_when_it_closed(autojump_clock, network, was_scraped):
     registry = CollectorRegistry()

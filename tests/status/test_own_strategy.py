@@ -82,6 +82,20 @@ async def test_log_and_status_name_the_cause(autojump_clock, a, b, caplog, wrap,
     assert cause in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("bad gateway\r\nretry \x1b[2Jlater", r"bad gateway retry \x1b[2Jlater"),
+        ("x" * 10_000, "x" * 500 + "..."),
+    ],
+    ids=["control characters", "long"],
+)
+async def test_status_has_the_error_as_one_safe_line(autojump_clock, a, message, expected):
+    async with open_barnacle(ScriptedStrategy(DiscoveryError(message)), a):
+        await trio.sleep(1)
+        assert a.status().barnacles[0].discovery.error == expected
+
+
 async def test_fallback_logs_the_cause(autojump_clock, a, b, caplog):
     async with open_barnacle(fallback(timeout, epmd([B])), a) as barnacle:
         await barnacle.wait_for_nodes(1)
