@@ -18,6 +18,7 @@ from barnacle_trio import (
 )
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.process import until
+from tests.support.programs import skip_unless_ci
 from tests.support.tls_lab import Lab
 
 pytestmark = pytest.mark.real_time
@@ -94,7 +95,14 @@ async def test_short_names(erlang, mapper, client, monkeypatch):
         assert await in_thread(client.rpc, name, "erlang", "node") == Atom(name)
 
 
+@pytest.fixture
+def _require_tls(erlang):
+    if not erlang.has("ssl"):
+        skip_unless_ci(f"OTP {erlang.version} lacks the ssl application")
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("_require_tls")
 async def test_tls_and_cookie_from_erl_flags(erlang, mapper, tmp_path, monkeypatch):
     lab = Lab(tmp_path)
     flags = lab.flags(lab.for_erlang())

@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
@@ -64,6 +65,12 @@ def uwsgi():
     return path
 
 
+def package_folders():
+    """Return `sys.path` without the standard library, which fits only this build of Python."""
+    stdlib = Path(sysconfig.get_path("stdlib"))
+    return [folder for folder in sys.path if Path(folder) not in (stdlib, stdlib / "lib-dynload")]
+
+
 @pytest.mark.parametrize(
     ("flags", "warm", "advice"),
     [
@@ -79,7 +86,7 @@ async def test_uwsgi(uwsgi, worker, client_env, port, flags, warm, advice):
     async with run_program(
         *command,
         *("--module", "tests.blocking.wsgi_app"),
-        PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path]),
+        PYTHONPATH=os.pathsep.join([str(ROOT), *package_folders()]),
         WARM=warm,
     ) as server:
         await server.wait(lambda: "spawned uWSGI worker" in server.err)
