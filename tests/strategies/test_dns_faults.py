@@ -8,11 +8,13 @@ import time
 import dns.flags
 import dns.message
 import dns.rcode
+import dns.version
 import pytest
 import trio
 
 from barnacle_trio.strategies import dns as by_dns
 from barnacle_trio.strategies import dns_srv, kubernetes_dns
+from barnacle_trio.strategies._dns import lookup
 from tests.support.dns_server import HOST, open_scripted_dns, refer, reply, resolver_for
 from tests.support.strategies import ask, kind_and_hosts, reason
 
@@ -333,3 +335,26 @@ async def test_overlong_node_name_is_reported(autojump_clock):
     answer = await answer_of(script, make=dns_srv, basename="a_name_of_its_own")
     assert kind_and_hosts(answer) == ("complete", {"b.test"})
     assert len(answer.rejected) == 1
+
+
+@pytest.fixture
+def incompatible_dnspython(monkeypatch):
+    """Fake the error of a dnspython that requires a newer Trio."""
+
+    def get_backend(_name):
+        raise ImportError("trio not found or too old")
+
+    monkeypatch.setattr(lookup, "get_backend", get_backend)
+
+
+@pytest.mark.usefixtures("incompatible_dnspython")
+@pytest.mark.parametrize("make", [by_dns, dns_srv])
+async def test_fake_incompatible_dnspython_is_named_once(autojump_clock, make):
+    script = by_type(A=[A], AAAA=[AAAA])
+    answer = await answer_of(script, "app", "other", make=make, search=["test", "example"])
+
+    assert answer.kind == "failed"
+    assert str(answer.error) == (
+        f"dnspython {dns.version.version} does not work with Trio {trio.__version__}: "
+        "run `pip install --upgrade trio`, or install an older dnspython"
+    )

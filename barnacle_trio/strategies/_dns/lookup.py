@@ -23,6 +23,7 @@ from dns.rdtypes.IN.A import A
 from dns.rdtypes.IN.AAAA import AAAA
 from dns.rdtypes.IN.SRV import SRV
 from dns.resolver import NXDOMAIN
+from dns.version import version as dnspython_version
 
 from barnacle_trio._errors import ConfigurationError, DiscoveryError
 from barnacle_trio._formatting import shorten
@@ -312,6 +313,15 @@ async def query_records(resolver: Resolver, name: Name, rdtype: str) -> tuple[Rd
     Use a cancel scope to limit the time. dnspython's timeout is disabled, because it depends on
     the system clock.
     """
+    try:
+        # Otherwise dnspython uses the first async library that it detected in this process.
+        backend = get_backend("trio")
+    except ImportError as error:  # Each release of dnspython requires a minimum version of Trio.
+        raise DiscoveryError(
+            f"dnspython {dnspython_version} does not work with Trio {trio.__version__}: "
+            "run `pip install --upgrade trio`, or install an older dnspython"
+        ) from error
+
     target = name
     for _ in range(MAX_ALIASES):
         try:
@@ -321,8 +331,7 @@ async def query_records(resolver: Resolver, name: Name, rdtype: str) -> tuple[Rd
                 raise_on_no_answer=False,
                 lifetime=math.inf,
                 search=False,
-                # Otherwise dnspython uses the first async library that it detected in this process.
-                backend=get_backend("trio"),
+                backend=backend,
             )
         except NXDOMAIN as error:
             raise NoSuchName(f"{name} {rdtype}: no such name") from error
