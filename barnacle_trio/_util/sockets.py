@@ -8,7 +8,8 @@ import os
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final, Protocol, TypeVar
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 import trio
@@ -57,6 +58,28 @@ def _close_inherited_sockets() -> None:
 after_fork_in_child(_close_inherited_sockets)
 
 
+# While no name server answers, each dial abandons a lookup thread for up to 30 s. With Trio's
+# default limiter, these threads would block the threads and the file operations of the program.
+# A lookup keeps a socket open for each name server, so a higher limit could exhaust a process that
+# may open only 256 files.
+MAX_LOOKUP_THREADS: Final = 64
+_lookup_limiter = trio.lowlevel.RunVar[trio.CapacityLimiter]("barnacle_trio.lookups")
+
+
+async def _getaddrinfo(host: str) -> Sequence[tuple[Any, ...]]:
+    """Like `trio.socket.getaddrinfo`, but with a thread limiter of its own."""
+    custom_resolver = trio.socket.set_custom_hostname_resolver(None)  # Trio has no getter.
+    trio.socket.set_custom_hostname_resolver(custom_resolver)
+    # An address needs no thread, and a non-ASCII name needs Trio's encoding (IDNA 2008).
+    if custom_resolver is not None or is_literal(host) or not host.isascii():
+        return await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+
+    limiter = _lookup_limiter.get(trio.CapacityLimiter(MAX_LOOKUP_THREADS))
+    _lookup_limiter.set(limiter)
+    look_up = partial(socket.getaddrinfo, host.encode("idna"), None, type=socket.SOCK_STREAM)
+    return await trio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=limiter)
+
+
 async def resolve_host(host: str) -> list[str]:
     """Return the addresses of a host in the resolver's order, or raise `OSError`.
 
@@ -64,9 +87,9 @@ async def resolve_host(host: str) -> list[str]:
     """
     await trio.lowlevel.checkpoint()
     try:
-        entries = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        entries = await _getaddrinfo(host)
     except UnicodeError as error:  # A label is empty or too long.
-        raise OSError(f"invalid host name: {error}") from error
+        raise socket.gaierror(f"invalid host name: {error}") from error
     except OSError:
         own_name = socket.gethostname().lower()
         if host.lower() in (own_name, own_name.partition(".")[0]):

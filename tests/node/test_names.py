@@ -4,7 +4,6 @@ import pickle  # noqa: TID251 - only the test's own pickles are loaded
 import socket
 
 import pytest
-import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import (
@@ -121,13 +120,12 @@ async def test_own_host_falls_back_to_loopback(monkeypatch, host):
 async def test_host_lookup_ignores_case(monkeypatch):
     """With musl, lookups in ``/etc/hosts`` are case-sensitive."""
 
-    async def getaddrinfo(host, *_args, **_options):
-        await trio.lowlevel.checkpoint()
-        if host not in ("db1", "DB2"):
+    def getaddrinfo(host, *_args, **_options):
+        if host not in (b"db1", b"DB2"):
             raise socket.gaierror(socket.EAI_NONAME, "no such host")
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.7", 0))]
 
-    monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     for host in ("db1", "Db1", "DB2"):
         assert await resolve_host(host) == ["127.0.0.7"]
     with pytest.raises(OSError, match="no such host"):

@@ -8,14 +8,14 @@ import pytest
 import trio
 
 from barnacle_trio import FixedPort, NodeName, NodeOptions, PeerUnreachable, open_node
+from barnacle_trio._util import connecting
 from barnacle_trio._util.accepting import AcceptErrorLog, close_listener, serve_listener
-from barnacle_trio._util.sockets import listen
-from barnacle_trio.distribution._connections import tcp as tcp_module
-from barnacle_trio.distribution._connections.tcp import (
+from barnacle_trio._util.connecting import (
     ATTEMPT_DELAY,
     MAX_CONCURRENT_ATTEMPTS,
     TCP_ATTEMPT_TIMEOUT,
 )
+from barnacle_trio._util.sockets import listen
 from tests.lab.network import open_lan
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import listening, names_become
@@ -71,13 +71,13 @@ class FakeHosts:
         return [at for other, at in self.attempts if other == address]
 
     async def connect(self, addresses, *, retry=True):
-        self.returned.append(await tcp_module._connect(addresses, PORT, retry=retry))
+        self.returned.append(await connecting.connect_to_any(addresses, PORT, retry=retry))
 
 
 @pytest.fixture
 async def hosts(monkeypatch):
     hosts = FakeHosts()
-    monkeypatch.setattr(tcp_module, "_open_stream", hosts.open_stream)
+    monkeypatch.setattr(connecting, "_open_stream", hosts.open_stream)
     yield hosts
     assert hosts.running == 0
     still_open = [stream for stream in hosts.streams if stream.socket.fileno() != -1]
@@ -215,7 +215,7 @@ async def test_abandoned_sockets_are_closed(autojump_clock, monkeypatch):
 
     monkeypatch.setattr(trio.socket, "socket", SilentSocket)
     with trio.move_on_after(7) as scope:
-        await tcp_module._connect(silent(40), PORT, retry=True)
+        await connecting.connect_to_any(silent(40), PORT, retry=True)
     assert scope.cancelled_caught
     assert peak == MAX_CONCURRENT_ATTEMPTS
     assert created > MAX_CONCURRENT_ATTEMPTS
