@@ -103,7 +103,10 @@ def open_barnacle(
         cannot disconnect a single node.
       prune_after: a node is disconnected once discovery has omitted it for this many seconds, and
         from at least two complete results. A lost node that is no longer listed is still dialled
-        for this many seconds, counted from when discovery first omitted it.
+        for this many seconds, counted from when discovery first omitted it. All pruning is
+        postponed for 30 times ``prune_after`` if discovery omits a running node and then lists it
+        again, or if a single change in DNS replaces a connected node with another node. Meanwhile,
+        the removed nodes stay connected, and remain in `Barnacle.nodes`.
       max_prune: the fraction (0 to 1) of the nodes that may be pruned within ``prune_after``. The
         resulting number of nodes is rounded down, but is at least one. With 0, no node is pruned.
       discovery_timeout: the timeout in seconds for each call of the strategy.

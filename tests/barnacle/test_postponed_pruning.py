@@ -1,5 +1,7 @@
 """When a barnacle postpones pruning, and how the log and the status report it."""
 
+import logging
+import random
 from contextlib import asynccontextmanager
 
 import pytest
@@ -8,7 +10,7 @@ import trio
 from barnacle_trio import ProcessDown, dns, epmd, merge, open_barnacle, remote
 from barnacle_trio._status.render import render_text
 from barnacle_trio.distribution._connections.peers import ConnectionManager
-from barnacle_trio.testing import ScriptedStrategy, open_memory_nodes
+from barnacle_trio.testing import FakeTransport, ScriptedStrategy, open_memory_nodes
 
 LOCAL, A, B, C = (f"{name}@127.0.0.1" for name in ("local", "a", "b", "c"))
 
@@ -73,6 +75,42 @@ async def test_returning_node_postpones_pruning(autojump_clock):
         assert warning.event == "discovery_samples"
         assert A in warning.text
         assert cluster.text().count(cluster.postponed()) == 1
+
+
+async def test_removed_node_is_unlisted_while_pruning_is_postponed(autojump_clock):
+    async with open_cluster(A, B, C) as cluster:
+        await cluster.list(A, C, seconds=100)  # B is out for maintenance.
+        await cluster.list(A, B, C, seconds=20)
+
+        await cluster.list(A, B, seconds=55)
+        assert cluster.node.status().peers[C].condition == "up"
+
+        await trio.sleep(20)
+        status = cluster.node.status()
+        assert status.peers[C].condition == "unlisted"
+        assert status.events[-1].text == f"{C} is no longer listed by discovery"
+
+        await trio.sleep(300)
+        assert C in cluster.node.nodes.value
+
+
+@pytest.mark.parametrize(
+    ("count", "sample_size", "ttl"), [(12, 8, 5), (30, 8, 60), (10, 3, 5), (100, 8, 5), (4, 3, 75)]
+)
+async def test_sampled_nodes_are_not_logged(count, sample_size, ttl, autojump_clock, caplog):
+    rng = random.Random(1)
+    names = [LOCAL, *(f"app@10.0.0.{number}" for number in range(1, count))]
+    strategy = ScriptedStrategy(rng.sample(names, sample_size))
+    caplog.set_level(logging.INFO)
+
+    async with open_barnacle(strategy, FakeTransport(LOCAL, reachable=names)):
+        for _ in range(30):
+            await trio.sleep(ttl)
+            strategy.answer = rng.sample(names, sample_size)
+
+    _before, sign, after = caplog.text.partition("Pruning is postponed")
+    assert sign
+    assert "is no longer listed by discovery" not in after
 
 
 async def test_dns_may_sample_also_when_wrapped(autojump_clock):
