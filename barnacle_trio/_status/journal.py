@@ -59,10 +59,11 @@ class Journal:
         *,
         symptom: str | None = None,
         **details: Any,
-    ) -> None:
+    ) -> bool:
         """Record a change of ``subject``, such as a peer. Frequent changes are logged as a summary.
 
         If the frequent changes are a problem, ``symptom`` names it, and the summary is a warning.
+        Return False if the change is logged only at DEBUG, and counted for a later summary.
         """
         passed = self._changes.record(subject, trio.current_time())
         if passed is None:
@@ -75,6 +76,7 @@ class Journal:
             text = f"{symptom or text}: {summary}; further changes are summarised"
             level = level if symptom is None else logging.WARNING
         self.record(event, level, text, extra=ALSO_AN_EVENT, **details)
+        return passed is not None
 
     def record(
         self,

@@ -1,15 +1,18 @@
 """What the log and the status say about a user's strategy that does not work."""
 
 import logging
+import pickle  # noqa: TID251 - only the test's own pickles are loaded
+import threading
 from itertools import cycle
 
 import pytest
 import trio
 
-from barnacle_trio import DiscoveryError, epmd, fallback, merge, open_barnacle
+from barnacle_trio import DiscoveryError, epmd, fallback, merge, only, open_barnacle, rename
 from barnacle_trio._status.render import render_text
 from barnacle_trio.testing import ScriptedStrategy
 from tests.support.memory_pairs import B
+from tests.support.process import until
 
 
 class ReadTimeout(Exception):
@@ -158,3 +161,75 @@ async def test_bug_in_every_second_round_does_not_flood_the_log(autojump_clock, 
         await trio.sleep(1800)
         assert barnacle.status().restarts > 300
     assert len(caplog.records) < 20
+
+
+@pytest.mark.parametrize("outage_at", range(600, 900, 50))
+async def test_lasting_outage_after_frequent_crashes_is_logged(
+    outage_at, autojump_clock, a, caplog
+):
+    results = cycle([{"nodes": []}] * 3 + [{}])
+
+    async def unreliable(_local):
+        await trio.lowlevel.checkpoint()
+        if trio.current_time() > outage_at:
+            raise DiscoveryError("inventory: connection refused")
+        return next(results)["nodes"]
+
+    async with open_barnacle(unreliable, a):
+        await trio.sleep_until(outage_at + 75)
+        assert "discovery failed: 'inventory: connection refused'" in caplog.messages[-1]
+        await trio.sleep(400)
+    assert caplog.text.count("connection refused") == 1
+
+
+class InventoryError(DiscoveryError):
+    """It keeps its arguments in ``args``, so that it can be pickled."""
+
+    def __init__(self, url, cause):
+        super().__init__(f"{url}: {cause}")
+        self.args = (url, cause)
+
+    def __str__(self):
+        url, cause = self.args
+        return f"{url}: {cause}"
+
+
+async def test_subclass_keeps_its_own_args(autojump_clock, a):
+    async def inventory(_local):
+        await trio.lowlevel.checkpoint()
+        raise InventoryError("inventory", "") from ReadTimeout()
+
+    async with open_barnacle(inventory, a) as barnacle:
+        await trio.sleep(20)
+        status = barnacle.status()
+
+    assert status.restarts == 0
+    assert pickle.loads(pickle.dumps(status.last_error)).args == ("inventory", "")  # noqa: S301
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda strategy: strategy,
+        merge,
+        lambda strategy: only(strategy, "*"),
+        lambda strategy: merge(rename(strategy, str)),
+    ],
+    ids=["alone", "merge", "only", "merge and rename"],
+)
+async def test_stuck_calls_of_a_plain_function_are_named(a, b, caplog, wrap):
+    outage_ended = threading.Event()
+
+    def inventory(_local):
+        outage_ended.wait()
+        return [B]
+
+    options = {"poll_interval": 0.01, "discovery_timeout": 0.05}
+    async with open_barnacle(wrap(inventory), a, **options) as barnacle:
+        try:
+            await until(lambda: "4 of its calls are still running" in caplog.text)
+            assert "give its requests a timeout" in discovery_lines(a)
+            assert "still running" not in caplog.messages[0]
+        finally:
+            outage_ended.set()
+        await barnacle.wait_for_nodes(1)
