@@ -15,6 +15,7 @@ from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import PEER_BATCH_SIZE
 from barnacle_trio._strategy import Discovery, partition_names
 from barnacle_trio._transport import PeerChange, PeerDown, PeerDownReason, supports
+from barnacle_trio._util.logs import CRASH_INTERVAL, RateLimitedLogger
 from barnacle_trio._util.user_code import log_cleanup_errors
 from barnacle_trio._util.values import SettableValue
 from .dials import DialTasks
@@ -27,6 +28,12 @@ logger = logging.getLogger("barnacle_trio.barnacle")
 
 # Seconds between two `list_nodes` calls on a transport that does not report connection changes.
 CONNECTION_POLL_INTERVAL = 1.0
+# Seconds for which a connection may outlast the `disconnect` call without causing a warning.
+DISCONNECT_GRACE_PERIOD = 1.0
+
+INVALID_NAMES_MESSAGE = (
+    "[%s] %s must return node names like app@host; ignoring %d of its results, such as %s"
+)
 
 
 class Connections:
@@ -55,6 +62,10 @@ class Connections:
 
         # Maps a listed name to the name that the node really uses. DNS may change the letter case.
         self._aliases: dict[NodeName, NodeName] = {}
+
+        self._log = RateLimitedLogger(logger, interval=CRASH_INTERVAL)
+        # The peers that the last pruning left connected, and since when their pruning has failed.
+        self._kept_since: dict[NodeName, float] = {}
 
         self._sync_lock = trio.Lock()
         self._last_started_sync = 0
@@ -187,9 +198,12 @@ class Connections:
                 raise trio.TooSlowError(f"no response within {timeout:g} s")
             if isinstance(names, (str, bytes)) or not isinstance(names, Iterable):
                 raise TypeError(f"expected an iterable of node names, got {type(names).__name__}")
-            valid, _invalid = partition_names(names)
+            valid, invalid = partition_names(names)
         except Exception as error:
             raise DiscoveryError(f"{label} failed: {safe_repr(error, 200)}") from error
+
+        if invalid:
+            self._log.warning(INVALID_NAMES_MESSAGE, self._name, label, len(invalid), min(invalid))
         return valid
 
     # -- Steps of a round --------------------------------------------------------------------------
@@ -238,6 +252,7 @@ class Connections:
         pruner = self._plan.pruner
         names = pruner.take(trio.current_time(), visible=visible)
         if not names:
+            self._kept_since = {}
             return RefreshResult()
 
         errors: dict[NodeName, Exception] = {}
@@ -251,6 +266,12 @@ class Connections:
             kept = [name for name in names if not pruner.finish(name, trio.current_time())]
 
         no_effect = "disconnect() returned, but the node is still connected"
+        now = trio.current_time()
+        self._kept_since = {name: self._kept_since.get(name, now) for name in kept}
+        for name, since in self._kept_since.items():
+            if name not in errors and now - since >= DISCONNECT_GRACE_PERIOD:
+                self._log_disconnect_failure(name, no_effect)
+
         return RefreshResult(
             disconnected=frozenset(names).difference(kept),
             failed={name: errors.get(name) or DisconnectError(no_effect) for name in kept},
@@ -264,6 +285,10 @@ class Connections:
                 await self._transport.disconnect(name)
             if scope.cancelled_caught:
                 errors[name] = DisconnectError(f"disconnect() did not finish within {timeout:g} s")
+                self._log_disconnect_failure(name, str(errors[name]))
         except Exception as error:
-            logger.warning("[%s] cannot disconnect %s: %s", self._name, name, safe_repr(error, 200))
             errors[name] = error
+            self._log_disconnect_failure(name, safe_repr(error, 200))
+
+    def _log_disconnect_failure(self, name: NodeName, reason: str) -> None:
+        self._log.warning("[%s] cannot disconnect %s: %s", self._name, name, reason)

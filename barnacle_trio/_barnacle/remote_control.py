@@ -9,6 +9,7 @@ import trio
 from barnacle_trio._errors import BarnacleError
 from barnacle_trio._events import RefreshResult
 from barnacle_trio._names import NodeName
+from barnacle_trio._status.conditions import error_text
 from barnacle_trio._status.model import Status
 from barnacle_trio._util.values import AsyncValue
 from barnacle_trio.etf import Atom
@@ -67,7 +68,7 @@ def _encode_result(result: RefreshResult) -> dict[object, object]:
         Atom("nodes"): _to_atoms(frozenset(result.nodes)),
         Atom("connected"): _to_atoms(frozenset(result.connected)),
         Atom("disconnected"): _to_atoms(frozenset(result.disconnected)),
-        Atom("failed"): {name: str(error) for name, error in result.failed.items()},
+        Atom("failed"): {name: _message_of(error) for name, error in result.failed.items()},
         Atom("discovery_error"): _encode_error(result.discovery_error),
     }
 
@@ -85,4 +86,8 @@ def _encode_status(status: Status) -> dict[object, object]:
 
 
 def _encode_error(error: Exception | None) -> str | None:
-    return None if error is None else str(error) or type(error).__name__
+    return None if error is None else _message_of(error) or type(error).__name__
+
+
+def _message_of(error: Exception) -> str:
+    return error_text(error, 500) if isinstance(error, ExceptionGroup) else str(error)

@@ -19,7 +19,7 @@ from barnacle_trio._errors import (
 from barnacle_trio._formatting import one_line
 from barnacle_trio._jobs.job import Overloaded
 from barnacle_trio._names import NodeName
-from barnacle_trio._status.conditions import describe_loss, describe_peer_error
+from barnacle_trio._status.conditions import describe_loss, describe_peer_error, error_text
 from barnacle_trio._util.sockets import is_local
 from barnacle_trio.distribution._connections.tls_stream import TlsRefused
 
@@ -176,7 +176,7 @@ class Reachability:
 
         strategy = one_line(self._strategy)
         if status.last_error is not None:
-            lines.append(f"{strategy} reported: {one_line(status.last_error, 500)}")
+            lines.append(f"{strategy} reported: {error_text(status.last_error, 500)}")
         elif not status.peers and status.last_refresh is None:
             lines.append(f"{strategy} has not returned a result yet.")
         elif not status.peers:

@@ -104,6 +104,19 @@ def test_explanation_is_bounded():
     assert "  and 20 more." in message.splitlines()
 
 
+def test_explains_crash_inside_a_nursery():
+    async def ask(_zone):
+        await trio.lowlevel.checkpoint()
+        raise ValueError("the reply is not JSON")
+
+    async def inventory(_local):
+        async with trio.open_nursery() as nursery:
+            for zone in ("east", "west"):
+                nursery.start_soon(ask, zone)
+
+    assert "inventory reported: the reply is not JSON." in explanation(inventory)
+
+
 def test_explains_missing_basename():
     assert "basename=" in explanation(same_basename)
 
