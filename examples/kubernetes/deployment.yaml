@@ -5,6 +5,7 @@ metadata:
   name: my-app
 spec:
   replicas: 3
+  minReadySeconds: 15 # keeps the old pods until a new one has had time to join
   selector:
     matchLabels:
       app: my-app

@@ -7,6 +7,7 @@ metadata:
 spec:
   serviceName: my-app
   replicas: 3
+  minReadySeconds: 15 # keeps the other pods until a replaced one has had time to join
   podManagementPolicy: Parallel # start all pods concurrently
   selector:
     matchLabels:
