@@ -1,4 +1,4 @@
-"""The remedies at the top of docs/guides/global.md give one owner."""
+"""The remedies in docs/guides/global.md give one owner."""
 
 import asyncio
 import re
