@@ -542,7 +542,7 @@ async def shared_outage_has_ended(cluster):
     broken_workers.add(ONE)
     await cluster.call(80, 0.1)  # Its trials have become rare.
     broken_workers.add(TWO)
-    await cluster.call(4, 0.1)
+    await cluster.call(6, 0.1)  # TWO reaches `RECOVERY_STREAK`, even if one call is a trial of ONE.
     broken_workers.clear()
     await cluster.call(35, 0.1, every=2)
 
@@ -582,11 +582,7 @@ async def calls_are_cancelled_on_one_worker_and_shed_at_the_caller(cluster):
         calls_are_cancelled_on_one_worker_and_shed_at_the_caller,
     ],
 )
-async def test_healthy_cluster_is_not_marked(autojump_clock, diagnose, case, monkeypatch):
-    # Chance decides which worker gets a call, and so how soon an avoided one gets its trial.
-    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
-    monkeypatch.setattr("trio._core._run._r", random.Random(1))  # The order of runnable tasks.
-    monkeypatch.setattr("barnacle_trio._jobs.roster.random", random.Random(1))
+async def test_healthy_cluster_is_not_marked(autojump_clock, diagnose, case):
     async with open_incident() as cluster:
         await case(cluster)
         code, remarks, headline = await diagnose(cluster.workers[0])
