@@ -23,6 +23,24 @@ TODAY = "today"
 """Stands for the working tree wherever a release is expected."""
 
 
+def cluster_versions(releases):
+    """Return the versions of a whole cluster: the oldest release, the last two, and `TODAY`.
+
+    Their number is fixed, so that no test takes longer with each release.
+    """
+    return (releases[0], *releases[-2:], TODAY)
+
+
+def worker_and_caller_versions(releases):
+    """Return test parameters: the versions of the workers, and those of the competing callers.
+
+    Each release is a worker and a caller beside `TODAY`. The last two cases have a whole cluster.
+    """
+    cluster = cluster_versions(releases)
+    cases = [((worker,), (release, TODAY)) for release in releases for worker in (release, TODAY)]
+    return [*cases, ((TODAY,), cluster), (cluster, cluster)]
+
+
 def _git(*arguments):
     command = ["git", f"--git-dir={ROOT / '.git'}", *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False)

@@ -4,7 +4,13 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY, read_files
+from tests.compatibility.releases import (
+    MARKS,
+    RELEASES,
+    TODAY,
+    read_files,
+    worker_and_caller_versions,
+)
 from tests.support.beam import COOKIE, unique
 from tests.support.process import ROOT, run_program
 from tests.support.programs import require_program
@@ -12,8 +18,7 @@ from tests.support.programs import require_program
 pytestmark = MARKS
 
 WITH_JOBS = RELEASES[RELEASES.index("0cf1f86") :]
-VERSIONS = (TODAY, *WITH_JOBS)
-WITH_PYTHON_EX = RELEASES[RELEASES.index("97dacd4") :]
+WITH_PYTHON_EX = (*RELEASES[RELEASES.index("97dacd4") :], TODAY)
 TIMEOUT_SECONDS = 150  # All submitters start concurrently, and some of them compile Elixir.
 
 WORKER = """
@@ -66,8 +71,12 @@ IO.puts("total #{total} #{failed}")
 """
 
 
-@pytest.mark.parametrize("worker_versions", [*zip(VERSIONS), VERSIONS], ids="+".join)
-async def test_all_submitters_finish(mapper, run_version, tmp_path, worker_versions):
+@pytest.mark.parametrize(
+    ("worker_versions", "submitter_versions"), worker_and_caller_versions(WITH_JOBS), ids="+".join
+)
+async def test_all_submitters_finish(
+    mapper, run_version, tmp_path, worker_versions, submitter_versions
+):
     def elixir(version):
         path = "examples/elixir/python.ex"
         module = ROOT / path
@@ -92,9 +101,9 @@ async def test_all_submitters_finish(mapper, run_version, tmp_path, worker_versi
         programs = [
             *(
                 run_version(version, SUBMITTER, unique("py"), COOKIE, *workers)
-                for version in VERSIONS
+                for version in submitter_versions
             ),
-            *(elixir(version) for version in (TODAY, *WITH_PYTHON_EX)),
+            *(elixir(version) for version in submitter_versions if version in WITH_PYTHON_EX),
         ]
         submitters = [await stack.enter_async_context(program) for program in programs]
 

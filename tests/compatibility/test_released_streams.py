@@ -4,14 +4,20 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY, read_files
+from tests.compatibility.releases import (
+    MARKS,
+    RELEASES,
+    TODAY,
+    read_files,
+    worker_and_caller_versions,
+)
 from tests.support.beam import COOKIE, unique
 from tests.support.process import ROOT, run_program
 from tests.support.programs import require_program
 
 pytestmark = MARKS
 
-VERSIONS = (TODAY, *RELEASES[RELEASES.index("c7e70e4e") :])
+WITH_GENERATORS = RELEASES[RELEASES.index("c7e70e4e") :]
 TIMEOUT_SECONDS = 150
 
 FUNCTION = """
@@ -69,8 +75,12 @@ IO.puts("items #{Enum.sum(for {:ok, count} <- counts, do: count)}")
 """
 
 
-@pytest.mark.parametrize("worker_versions", [*zip(VERSIONS), VERSIONS], ids="+".join)
-async def test_all_readers_finish(mapper, run_version, tmp_path, worker_versions):
+@pytest.mark.parametrize(
+    ("worker_versions", "reader_versions"),
+    worker_and_caller_versions(WITH_GENERATORS),
+    ids="+".join,
+)
+async def test_all_readers_finish(mapper, run_version, tmp_path, worker_versions, reader_versions):
     def elixir(version):
         path = "examples/elixir/python.ex"
         module = ROOT / path
@@ -93,8 +103,11 @@ async def test_all_readers_finish(mapper, run_version, tmp_path, worker_versions
             await workers[name].line("ready", seconds=TIMEOUT_SECONDS)
 
         programs = [
-            *(run_version(version, READER, unique("py"), COOKIE, *workers) for version in VERSIONS),
-            *(elixir(version) for version in VERSIONS),
+            *(
+                run_version(version, READER, unique("py"), COOKIE, *workers)
+                for version in reader_versions
+            ),
+            *(elixir(version) for version in reader_versions),
         ]
         readers = [await stack.enter_async_context(program) for program in programs]
 
