@@ -103,7 +103,7 @@ def open_barnacle(
         cannot disconnect a single node.
       prune_after: a node is disconnected once discovery has omitted it for this many seconds, and
         from at least two complete results. A lost node that is no longer listed is still dialled
-        for this many seconds, counted from when discovery first omitted it. All pruning is
+        for this many seconds, counted from when discovery first omitted it. All pruning can be
         postponed for 30 times ``prune_after`` if discovery omits a running node and then lists it
         again, or if a single change in DNS replaces a connected node with another node. Meanwhile,
         the removed nodes stay connected, and remain in `Barnacle.nodes`.
