@@ -66,17 +66,26 @@ MAX_LOOKUP_THREADS: Final = 64
 _lookup_limiter = trio.lowlevel.RunVar[trio.CapacityLimiter]("barnacle_trio.lookups")
 
 
+def has_custom_resolver() -> bool:
+    """Return whether the program has called `trio.socket.set_custom_hostname_resolver`."""
+    resolver = trio.socket.set_custom_hostname_resolver(None)  # Trio has no getter.
+    trio.socket.set_custom_hostname_resolver(resolver)
+    return resolver is not None
+
+
 async def _getaddrinfo(host: str) -> Sequence[tuple[Any, ...]]:
     """Like `trio.socket.getaddrinfo`, but with a thread limiter of its own."""
-    custom_resolver = trio.socket.set_custom_hostname_resolver(None)  # Trio has no getter.
-    trio.socket.set_custom_hostname_resolver(custom_resolver)
-    # An address needs no thread, and a non-ASCII name needs Trio's encoding (IDNA 2008).
-    if custom_resolver is not None or is_literal(host) or not host.isascii():
+    if has_custom_resolver() or not host.isascii():  # Trio encodes such names with IDNA 2008.
         return await trio.socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+
+    # These are the two calls that Trio makes, so replacements of `socket.getaddrinfo` still work.
+    arguments = (None, socket.AF_UNSPEC, socket.SOCK_STREAM, 0)
+    with suppress(socket.gaierror):  # An address needs no thread.
+        return socket.getaddrinfo(host, *arguments, socket.AI_NUMERICHOST)
 
     limiter = _lookup_limiter.get(trio.CapacityLimiter(MAX_LOOKUP_THREADS))
     _lookup_limiter.set(limiter)
-    look_up = partial(socket.getaddrinfo, host.encode("idna"), None, type=socket.SOCK_STREAM)
+    look_up = partial(socket.getaddrinfo, host.encode(), *arguments, 0)
     return await trio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=limiter)
 
 

@@ -83,6 +83,28 @@ async def test_custom_resolver_is_used_and_stays_installed(nursery):
     assert trio.socket.set_custom_hostname_resolver(None) is resolver
 
 
+async def test_custom_resolver_gets_the_port_of_the_port_mapper(nursery):
+    port = await stand_in(nursery, says(b"\0\0\0\1name a at port 1234\n"))
+
+    class Tunnel(Hosts):
+        async def getaddrinfo(self, host, requested_port, *_more):
+            return await super().getaddrinfo(host, {4369: port}[requested_port])
+
+    trio.socket.set_custom_hostname_resolver(Tunnel({"db.test": "127.0.0.1"}))
+    assert await names("db.test", 4369) == {"a": 1234}
+
+
+@pytest.mark.parametrize("known_host", ["db.test", b"db.test"], ids=["str", "bytes"])
+async def test_program_may_replace_getaddrinfo(monkeypatch, known_host):
+    real_getaddrinfo = socket.getaddrinfo
+
+    def getaddrinfo(host, *args):
+        return real_getaddrinfo({known_host: "127.0.0.7"}.get(host, host), *args)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    assert await resolve_host("db.test") == ["127.0.0.7"]
+
+
 @pytest.mark.parametrize("host", ["a..b", "x" * 70])
 async def test_invalid_host_name_is_named(host):
     with pytest.raises(PeerUnreachable, match="invalid host name") as caught:
