@@ -59,7 +59,8 @@ class Pruner:
         self._options = options
         self._min_answers = min_answers
         self._suspended_until = -math.inf
-        self._rotating_until = -math.inf  # see `record_rotation`
+        self._last_sign_at = -math.inf  # the time of the last `suspend`
+        self._last_rotation_at = -math.inf
         self._omitted_peer: NodeName | None = None  # the peer that proved that results are samples
         self._prune_times: deque[float] = deque()  # within the last `prune_after` seconds
         self._pruning: set[NodeName] = set()  # taken, and still connected
@@ -107,23 +108,22 @@ class Pruner:
         """
         if now >= self._suspended_until:
             self._omitted_peer = None
+        self._last_sign_at = now
         self._suspended_until = now + SUSPENSION_FACTOR * self._options.prune_after
         self._omitted_peer = self._omitted_peer or omitted_peer
 
     def record_rotation(self, now: float) -> None:
-        """Record that one result has omitted a connected peer and listed an omitted one again."""
-        self._rotating_until = now + SUSPENSION_FACTOR * self._options.prune_after
+        """Record that one result has omitted a running node, and listed another one again."""
+        self._last_rotation_at = now
 
     def may_be_sampled_out(self, unlisted_since: float, now: float) -> bool:
-        """Return whether sampling may explain why discovery omits a peer.
-
-        It may if the omission is shorter than ``prune_after``, or if there has been a sign of
-        sampling since the omission began. After a recent rotation, it may even without that sign:
-        the sample may have the local node in the place of the peer.
-        """
+        """Return whether sampling may explain why discovery omits a peer."""
         prune_after = self._options.prune_after
-        has_later_sign = self._suspended_until >= unlisted_since + SUSPENSION_FACTOR * prune_after
-        return now - unlisted_since < prune_after or has_later_sign or now < self._rotating_until
+        is_short = now - unlisted_since < prune_after
+        has_later_sign = self._last_sign_at >= unlisted_since
+        # If the local node takes the peer's place in a rotating sample, there is no later sign.
+        is_rotating = now - self._last_rotation_at < SUSPENSION_FACTOR * prune_after
+        return is_short or has_later_sign or is_rotating
 
     def sampling_warning(self, now: float) -> str | None:
         """Return a warning if discovery is proven to list only some nodes at a time, else None.

@@ -77,12 +77,13 @@ async def test_returning_node_postpones_pruning(autojump_clock):
         assert cluster.text().count(cluster.postponed()) == 1
 
 
-async def test_removed_node_is_unlisted_while_pruning_is_postponed(autojump_clock):
+@pytest.mark.parametrize("successors", [[], ["d@127.0.0.1"]], ids=["removed", "replaced"])
+async def test_removed_node_is_unlisted_while_pruning_is_postponed(successors, autojump_clock):
     async with open_cluster(A, B, C) as cluster:
         await cluster.list(A, C, seconds=100)  # B is out for maintenance.
         await cluster.list(A, B, C, seconds=20)
 
-        await cluster.list(A, B, seconds=55)
+        await cluster.list(A, B, *successors, seconds=55)
         assert cluster.node.status().peers[C].condition == "up"
 
         await trio.sleep(20)
@@ -95,7 +96,8 @@ async def test_removed_node_is_unlisted_while_pruning_is_postponed(autojump_cloc
 
 
 @pytest.mark.parametrize(
-    ("count", "sample_size", "ttl"), [(12, 8, 5), (30, 8, 60), (10, 3, 5), (100, 8, 5), (4, 3, 75)]
+    ("count", "sample_size", "ttl"),
+    [(12, 8, 5), (30, 8, 60), (10, 3, 5), (100, 8, 5), (4, 3, 75), (3, 2, 75), (2, 1, 75)],
 )
 async def test_sampled_nodes_are_not_logged(count, sample_size, ttl, autojump_clock, caplog):
     rng = random.Random(1)
