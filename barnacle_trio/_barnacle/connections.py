@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from dataclasses import replace
 
 import trio
@@ -15,7 +15,7 @@ from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import PEER_BATCH_SIZE
 from barnacle_trio._strategy import Discovery, partition_names
 from barnacle_trio._transport import PeerChange, PeerDown, PeerDownReason, supports
-from barnacle_trio._util.logs import CRASH_INTERVAL, RateLimitedLogger
+from barnacle_trio._util.logs import CRASH_INTERVAL, LogLimiter, RateLimitedLogger
 from barnacle_trio._util.user_code import log_cleanup_errors
 from barnacle_trio._util.values import SettableValue
 from .dials import DialTasks
@@ -28,9 +28,11 @@ logger = logging.getLogger("barnacle_trio.barnacle")
 
 # Seconds between two `list_nodes` calls on a transport that does not report connection changes.
 CONNECTION_POLL_INTERVAL = 1.0
-# Seconds for which a connection may outlast the `disconnect` call without causing a warning.
-DISCONNECT_GRACE_PERIOD = 1.0
 
+CANCELLED_CONNECT_MESSAGE = (
+    "[%s] connect() was cancelled after dial_timeout, which ended the connection to %s. It must "
+    "return once the connection is up, and leave the connection to another task"
+)
 INVALID_NAMES_MESSAGE = (
     "[%s] %s must return node names like app@host; ignoring %d of its results, such as %s"
 )
@@ -64,6 +66,7 @@ class Connections:
         self._aliases: dict[NodeName, NodeName] = {}
 
         self._log = RateLimitedLogger(logger, interval=CRASH_INTERVAL)
+        self._disconnect_failures = LogLimiter(CRASH_INTERVAL)
         # The peers that the last pruning left connected, and since when their pruning has failed.
         self._kept_since: dict[NodeName, float] = {}
 
@@ -159,8 +162,12 @@ class Connections:
             self._last_started_sync += 1
             changed: set[NodeName] = set()
             self._changed_during_sync = changed
+            timed_out = self.dials.take_timed_out_while_connected()
             try:
                 connected = await self._list_nodes(self._transport.list_nodes, "list_nodes")
+                for name in sorted(timed_out - connected):
+                    self._log.warning(CANCELLED_CONNECT_MESSAGE, self._name, name)
+
                 differences = (connected ^ self._plan.connected()) - {self._local}
                 for count, name in enumerate(sorted(differences), start=1):
                     if count % PEER_BATCH_SIZE == 0:
@@ -269,8 +276,9 @@ class Connections:
         now = trio.current_time()
         self._kept_since = {name: self._kept_since.get(name, now) for name in kept}
         for name, since in self._kept_since.items():
-            if name not in errors and now - since >= DISCONNECT_GRACE_PERIOD:
-                self._log_disconnect_failure(name, no_effect)
+            # `disconnect` may only start to close the connection, so allow some time for that.
+            if name not in errors and now - since >= self._options.dial_timeout:
+                self._log_disconnect_failure(name, no_effect, kind="no effect")
 
         return RefreshResult(
             disconnected=frozenset(names).difference(kept),
@@ -285,10 +293,12 @@ class Connections:
                 await self._transport.disconnect(name)
             if scope.cancelled_caught:
                 errors[name] = DisconnectError(f"disconnect() did not finish within {timeout:g} s")
-                self._log_disconnect_failure(name, str(errors[name]))
+                self._log_disconnect_failure(name, str(errors[name]), kind="timeout")
         except Exception as error:
             errors[name] = error
-            self._log_disconnect_failure(name, safe_repr(error, 200))
+            self._log_disconnect_failure(name, safe_repr(error, 200), kind=(name, type(error)))
 
-    def _log_disconnect_failure(self, name: NodeName, reason: str) -> None:
-        self._log.warning("[%s] cannot disconnect %s: %s", self._name, name, reason)
+    def _log_disconnect_failure(self, name: NodeName, reason: str, *, kind: Hashable) -> None:
+        """Log a warning, unless one of the same kind was logged recently."""
+        if passed := self._disconnect_failures.record(kind, trio.current_time()):
+            logger.warning("[%s] cannot disconnect %s: %s%s", self._name, name, reason, passed.note)

@@ -209,10 +209,19 @@ async def test_failing_disconnect_is_logged_once(disconnect, mistake, autojump_c
     assert warnings(caplog) == [f"[barnacle] cannot disconnect {B}: {mistake}"]
 
 
-@pytest.mark.parametrize("poll_interval", [5, 0.1])
+async def test_error_of_each_peer_is_logged(autojump_clock, pool, caplog):
+    strategy = ScriptedStrategy([A, B, C], [A])
+    async with open_barnacle(strategy, pool.transport(disconnect=fail), max_prune=1):
+        await trio.sleep(200)
+
+    assert len(warnings(caplog, f"cannot disconnect {B}")) == 1
+    assert len(warnings(caplog, f"cannot disconnect {C}")) == 1
+
+
+@pytest.mark.parametrize("poll_interval", [5, 0.5])
 async def test_connection_may_end_after_disconnect(poll_interval, autojump_clock, pool, caplog):
     async def close_soon(name):
-        await trio.sleep(0.3)
+        await trio.sleep(2)
         await pool.disconnect(name)
 
     async def disconnect(name):
