@@ -59,7 +59,6 @@ class Pruner:
         self._options = options
         self._min_answers = min_answers
         self._suspended_until = -math.inf
-        self._last_sign_at = -math.inf  # the time of the last `suspend`
         self._last_rotation_at = -math.inf
         self._omitted_peer: NodeName | None = None  # the peer that proved that results are samples
         self._prune_times: deque[float] = deque()  # within the last `prune_after` seconds
@@ -108,7 +107,6 @@ class Pruner:
         """
         if now >= self._suspended_until:
             self._omitted_peer = None
-        self._last_sign_at = now
         self._suspended_until = now + SUSPENSION_FACTOR * self._options.prune_after
         self._omitted_peer = self._omitted_peer or omitted_peer
 
@@ -120,10 +118,9 @@ class Pruner:
         """Return whether sampling may explain why discovery omits a peer."""
         prune_after = self._options.prune_after
         is_short = now - unlisted_since < prune_after
-        has_later_sign = self._last_sign_at >= unlisted_since
-        # If the local node takes the peer's place in a rotating sample, there is no later sign.
+        # A sample of a fixed size rotates. A node that returns from maintenance displaces no other.
         is_rotating = now - self._last_rotation_at < SUSPENSION_FACTOR * prune_after
-        return is_short or has_later_sign or is_rotating
+        return is_short or is_rotating
 
     def sampling_warning(self, now: float) -> str | None:
         """Return a warning if discovery is proven to list only some nodes at a time, else None.

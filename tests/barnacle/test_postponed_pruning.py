@@ -91,7 +91,9 @@ async def test_removed_node_is_unlisted_while_pruning_is_postponed(successors, a
         assert status.peers[C].condition == "unlisted"
         assert status.events[-1].text == f"{C} is no longer listed by discovery"
 
-        await trio.sleep(300)
+        await cluster.list(A, *successors, seconds=100)  # B is out for maintenance again.
+        await cluster.list(A, B, *successors, seconds=20)
+        assert cluster.node.status().peers[C].condition == "unlisted"
         assert C in cluster.node.nodes.value
 
 
