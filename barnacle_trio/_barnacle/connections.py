@@ -296,7 +296,8 @@ class Connections:
                 self._log_disconnect_failure(name, str(errors[name]), kind="timeout")
         except Exception as error:
             errors[name] = error
-            self._log_disconnect_failure(name, safe_repr(error, 200), kind=(name, type(error)))
+            kind = (name, type(error).__name__)
+            self._log_disconnect_failure(name, safe_repr(error, 200), kind=kind)
 
     def _log_disconnect_failure(self, name: NodeName, reason: str, *, kind: Hashable) -> None:
         """Log a warning, unless one of the same kind was logged recently."""
