@@ -111,10 +111,13 @@ async def test_preempted_connect_is_no_mistake(autojump_clock, pool, caplog):
             raise
 
     peers = epmd([f"app@10.0.1.{number}" for number in range(8)])
-    async with open_barnacle(peers, pool.transport(connect=connect_slowly), max_dials=4):
-        await trio.sleep(10)
-        assert cancelled
+    async with open_barnacle(
+        peers, pool.transport(connect=connect_slowly), max_dials=4
+    ) as barnacle:
+        await trio.sleep(60)
+        assert len(barnacle.nodes.value) == 8
 
+    assert cancelled
     assert not warnings(caplog, "connect()")
 
 
