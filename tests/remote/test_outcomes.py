@@ -9,6 +9,7 @@ import trio
 from barnacle_trio import (
     NotServedError,
     ProcessDown,
+    RemoteError,
     blocking,
     current_node,
     epmd,
@@ -30,17 +31,26 @@ async def test_invalid_argument_does_not_move_results_of_batch(autojump_clock):
 
     async def double_all(values):
         batches.append(values)
+        await trio.sleep(10)
         return [2 * value for value in values]
 
+    async def call(value):
+        with suppress(RemoteError):
+            results[value] = await caller.run(untyped, value)
+
     batches = []
+    results = {}
     async with (
         open_cluster(double.implement(double_all, batch=8)) as (caller, _worker),
-        caller.run_many(untyped, [1, "x", 2, 3]) as done,
+        trio.open_nursery() as nursery,
     ):
-        results = {job.argument: job.result async for job in done if job.argument != "x"}
+        # The first call keeps the worker busy until all the others wait, so they form one batch.
+        for value in (0, 1, "x", 2, 3):
+            nursery.start_soon(call, value)
+            await trio.sleep(1)
 
-    assert max(map(len, batches)) > 1
-    assert results == {1: 2, 2: 4, 3: 6}
+    assert batches == [[0], [1, 2, 3]]
+    assert results == {0: 0, 1: 2, 2: 4, 3: 6}
 
 
 async def test_lost_call_that_busy_worker_returns_is_not_overloaded(autojump_clock):
