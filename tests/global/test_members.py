@@ -23,7 +23,7 @@ from barnacle_trio import (
     serve_barnacle,
 )
 from barnacle_trio._global import member_names, name_table
-from barnacle_trio._global.lock_protocol import GLOBAL_NAME_SERVER
+from barnacle_trio._global.lock_protocol import GLOBAL, GLOBAL_NAME_SERVER
 from barnacle_trio._global.merging import MergeCoordinator
 from barnacle_trio._status.render import render_text
 from barnacle_trio.distribution._protocol.control import GEN_CALL, reply_to
@@ -257,6 +257,33 @@ async def test_malformed_message_disconnects(a, b, autojump_clock, caplog):
         assert "the exchange message is malformed" in caplog.text
         await trio.sleep(10)
         assert await lookup_on(X, a, b) == {None}
+
+
+async def test_only_node_of_lock_holder_changes_names(autojump_clock, network):
+    server = (GLOBAL_NAME_SERVER, A)
+
+    async def call_as_holder(node, *request):
+        await node.send(server, (GEN_CALL, (holder.pid, Atom("tag")), request))
+        await wait_all_tasks_blocked()
+
+    async with (
+        network.open_node(A, member=True) as a,
+        network.open_node(B) as b,
+        network.open_node(C) as c,
+        b.open_mailbox() as holder,
+    ):
+        await call_as_holder(b, Atom("set_lock"), (GLOBAL, holder.pid))
+        register = (Atom("register"), X, holder.pid, name_table.RANDOM_EXIT)
+
+        await call_as_holder(c, *register)
+        assert await a.whereis_name(X) is None
+        await call_as_holder(b, *register)
+        assert await a.whereis_name(X) == holder.pid
+
+        await call_as_holder(c, Atom("unregister"), X)
+        assert await a.whereis_name(X) == holder.pid
+        await call_as_holder(b, Atom("unregister"), X)
+        assert await a.whereis_name(X) is None
 
 
 async def test_expelled_member_rejoins_if_reporter_is_reachable(autojump_clock):
