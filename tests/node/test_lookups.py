@@ -1,14 +1,15 @@
-"""Lookups of host names, which must not use up the threads of the user's program."""
+"""Lookups of host names, which must be few, and must not use up the program's threads."""
 
 import socket
 import threading
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from barnacle_trio import PeerUnreachable, aio, epmd, erlang_hosts, open_barnacle, open_node
 from barnacle_trio._util.sockets import MAX_LOOKUP_THREADS, resolve_host
-from barnacle_trio.epmd import names
+from barnacle_trio.epmd import Epmd, names
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import Hosts, says, stand_in
@@ -129,3 +130,50 @@ async def test_port_mapper_is_found_at_any_address_of_fake_host(monkeypatch, nur
 
     assert await names("db.test", port) == {"a": 1234}
     assert len(lookups) == 1
+
+
+@pytest.fixture
+def fake_host(monkeypatch):
+    """Fake the host ``db.test``. A test can change its address, and count its lookups."""
+    host = SimpleNamespace(address="127.0.0.1", lookups=0)
+    real_getaddrinfo = socket.getaddrinfo
+
+    def getaddrinfo(name, *args, **options):
+        if name == b"db.test":
+            host.lookups += 1
+            name = host.address
+        return real_getaddrinfo(name, *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    return host
+
+
+async def test_each_dial_resolves_fake_host_once(fake_host):
+    async with open_node(unique("a"), cookie=COOKIE) as node:
+        for dials in (1, 2):
+            with pytest.raises(PeerUnreachable, match="is not registered"):
+                await node.connect("absent@db.test")
+            assert fake_host.lookups == dials
+
+
+async def test_task_of_own_port_mapper_sees_fake_host_move(fake_host, nursery):
+    has_moved = trio.Event()
+    found = []
+
+    async def watch(host):
+        await has_moved.wait()
+        found.extend(await resolve_host(host))
+
+    class WatchingMapper(Epmd):
+        async def lookup(self, name):
+            nursery.start_soon(watch, name.host)
+            return await super().lookup(name)
+
+    async with open_node(unique("a"), cookie=COOKIE, epmd=WatchingMapper()) as node:
+        with pytest.raises(PeerUnreachable, match="is not registered"):
+            await node.connect("absent@db.test")
+
+    fake_host.address = "127.0.0.7"
+    has_moved.set()
+    await until(lambda: found)
+    assert found == ["127.0.0.7"]
