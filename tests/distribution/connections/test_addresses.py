@@ -3,6 +3,9 @@
 import os
 import sys
 from contextlib import contextmanager
+from errno import ECONNREFUSED, EHOSTUNREACH, ENETUNREACH
+from functools import partial
+from itertools import permutations
 
 import pytest
 import trio
@@ -16,6 +19,8 @@ from barnacle_trio._util.connecting import (
     TCP_ATTEMPT_TIMEOUT,
 )
 from barnacle_trio._util.sockets import listen
+from barnacle_trio.blocking._reachability import _lacks_port_mapper
+from barnacle_trio.epmd import _client, names
 from tests.lab.network import open_lan
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import listening, names_become
@@ -37,6 +42,11 @@ def silent(count):
 async def refuse():
     await trio.lowlevel.checkpoint()
     raise ConnectionRefusedError("refused")
+
+
+async def fail(number, text):
+    await trio.lowlevel.checkpoint()
+    raise OSError(number, text)
 
 
 class FakeHosts:
@@ -143,6 +153,50 @@ async def test_all_refused_fails_immediately(count, retry, hosts, autojump_clock
     with assert_duration(0), pytest.raises(ConnectionRefusedError):
         await hosts.connect(addresses, retry=retry)
     assert len(hosts.attempts) == count
+
+
+@pytest.mark.parametrize(
+    ("broken", "live"),
+    [([f"fd00::{number}" for number in range(9)], LIVE_ADDRESS), (silent(9), "fd00::1")],
+    ids=["IPv6 is silent", "IPv4 is silent"],
+)
+async def test_other_family_is_tried_second(broken, live, hosts, autojump_clock):
+    hosts.answers[live] = [trio.lowlevel.checkpoint]
+    with trio.fail_after(60), assert_duration(ATTEMPT_DELAY):
+        await hosts.connect([*broken, live])
+    assert [address for address, _ in hosts.attempts] == [broken[0], live]
+
+
+ERRORS = {
+    "10.0.0.1": (ECONNREFUSED, "refused"),
+    "10.0.0.2": (ECONNREFUSED, "refused"),
+    "10.0.0.3": (EHOSTUNREACH, "host is down"),
+    "fd00::1": (ENETUNREACH, "no route"),
+    "fd00::2": (ENETUNREACH, "no route"),
+}
+
+
+async def test_each_kind_of_error_is_reported_once(hosts, autojump_clock):
+    hosts.answers |= {address: [partial(fail, *error)] for address, error in ERRORS.items()}
+    for addresses in permutations(ERRORS):
+        with pytest.raises(ConnectionRefusedError) as caught:
+            await hosts.connect(addresses)
+
+        message = str(caught.value)
+        assert [message.count(text) for text in ("refused", "host is down", "no route")] == [1] * 3
+        assert f"; 10.0.0.3: [Errno {EHOSTUNREACH}] host is down" in message
+
+
+async def test_fake_host_without_ipv6_route_lacks_port_mapper(hosts, monkeypatch):
+    async def resolve_host(_host):
+        await trio.lowlevel.checkpoint()
+        return ["10.0.0.1", "fd00::1"]
+
+    monkeypatch.setattr(_client, "resolve_host", resolve_host)
+    hosts.answers |= {address: [partial(fail, *error)] for address, error in ERRORS.items()}
+    with pytest.raises(PeerUnreachable, match=r"refused; fd00::1: .* no route") as caught:
+        await names("both.test", PORT)
+    assert _lacks_port_mapper(caught.value)
 
 
 async def test_retry_clears_earlier_refusal(hosts, autojump_clock):
