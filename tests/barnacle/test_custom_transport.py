@@ -1,11 +1,14 @@
 """`custom_transport`, which builds a transport from functions."""
 
+from unittest import mock
+
 import pytest
 import trio
 
 from barnacle_trio import (
     ConfigurationError,
     DiscoveryError,
+    Transport,
     custom_transport,
     open_barnacle,
     run_once,
@@ -118,3 +121,19 @@ async def test_plain_function_may_return_awaitable(autojump_clock):
     result = await run_once(ScriptedStrategy([A]), custom_transport(base, connect=connect))
     assert result.nodes == {A}
     await custom_transport(base, connect=connect).connect(name=A)
+
+
+@pytest.mark.parametrize("wrap", [lambda base: base, custom_transport], ids=["plain", "as base"])
+def test_mock_without_spec_is_refused(wrap):
+    transport = mock.AsyncMock()
+    transport.name = "local@h"
+    with pytest.raises(ConfigurationError, match="is a mock, give it a spec="):
+        open_barnacle(ScriptedStrategy([A]), wrap(transport))
+
+
+async def test_mock_with_spec_is_dialled():
+    transport = mock.AsyncMock(spec=Transport)
+    transport.name = "local@h"
+    transport.list_nodes.return_value = []
+    await run_once(ScriptedStrategy([A]), transport)
+    transport.connect.assert_awaited_with(A)

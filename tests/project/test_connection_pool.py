@@ -1,5 +1,6 @@
 """The pool of TCP connections in docs/guides/running.md, with real sockets and back ends."""
 
+import asyncio
 import socket
 import sys
 from contextlib import asynccontextmanager
@@ -10,8 +11,20 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from barnacle_trio import NodeDown, NodeName, custom_transport, open_barnacle
+from barnacle_trio import (
+    NodeDown,
+    NodeName,
+    PeerUnreachable,
+    aio,
+    custom_transport,
+    epmd,
+    open_barnacle,
+    open_node,
+)
 from barnacle_trio.testing import EventRecorder, ScriptedStrategy
+from tests.aio.loops import in_loop
+from tests.project import asyncio_pool
+from tests.support.beam import COOKIE, unique
 from tests.support.pages import blocks
 from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT, run_program, until
@@ -37,13 +50,23 @@ def channel():
 
 
 @pytest.fixture
-async def pool(nursery, channel, monkeypatch):
-    """Return the guide's pool. If one of its tasks crashes the nursery, the test fails."""
+def block():
     [block] = [block for block in blocks("python") if "class Pool:" in block.text]
+    return block
+
+
+@pytest.fixture
+def example(block, monkeypatch):
     module = ModuleType("pool_example")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     exec(compile(block.code(), block.page, "exec"), vars(module))  # noqa: S102 - our own manual
-    return module.Pool(nursery, channel[0])
+    return module
+
+
+@pytest.fixture
+async def pool(nursery, channel, example):
+    """Return the guide's pool. If one of its tasks crashes the nursery, the test fails."""
+    return example.Pool(nursery, channel[0])
 
 
 @pytest.fixture
@@ -199,3 +222,72 @@ async def test_drain_leaves_connections_open(pool, listener):
     async with await listener.accept() as stream:
         await pool.send(name, b"x")
         assert await stream.receive_some() == b"x"
+
+
+# -- with a node as the base -----------------------------------------------------------------------
+
+
+def transport_over(node, pool):
+    return custom_transport(
+        node, connect=pool.connect, disconnect=pool.disconnect, list_nodes=pool.list_nodes
+    )
+
+
+async def check_status_and_drain(open_barnacle, node, transport, send):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(WAIT_TIMEOUT)
+        name = name_of(server.getsockname()[1])
+        async with open_barnacle(epmd([name]), transport) as barnacle:
+            assert await barnacle.wait_for_nodes(1) == {name}
+            assert node.status().peers[name].condition == "up"
+            assert barnacle.status().peers[name].state == "connected"
+            await barnacle.drain()
+
+        # Until the node has closed, only the task that drained it gets `ClosedResourceError`.
+        errors = (trio.ClosedResourceError, PeerUnreachable)
+        with pytest.raises(errors, match=r"this node (was closed|is shutting down)"):
+            await node.connect("other@127.0.0.1")
+
+        await send(name, b"x")  # The drain has left the connection open.
+        connection, _address = server.accept()
+        with connection:
+            assert connection.recv(1) == b"x"
+
+
+async def test_pool_over_node_on_trio(pool):
+    async with open_node(unique("proxy"), cookie=COOKIE) as node:
+        await check_status_and_drain(open_barnacle, node, transport_over(node, pool), pool.send)
+
+
+@in_loop
+async def test_pool_over_node_on_asyncio(example, channel):
+    async def run_pool():
+        async with trio.open_nursery() as nursery:
+            opened.set_result(example.Pool(nursery, channel[0]))
+            await trio.sleep_forever()
+
+    opened = asyncio.get_running_loop().create_future()
+    async with aio.open_node(unique("proxy"), cookie=COOKIE) as node, asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(aio.run(run_pool))
+        pool = await opened
+        send = partial(aio.run, pool.send)
+        await check_status_and_drain(aio.open_barnacle, node, transport_over(node, pool), send)
+        task.cancel()
+
+
+@in_loop
+async def test_pool_written_for_asyncio_over_node():
+    async with aio.open_node(unique("proxy"), cookie=COOKIE) as node, asyncio.TaskGroup() as tasks:
+        pool = asyncio_pool.Pool(tasks)
+        transport = asyncio_pool.transport_of(pool, node)
+        await check_status_and_drain(aio.open_barnacle, node, transport, pool.send)
+
+
+@pytest.mark.slow
+async def test_both_pools_pass_strict_mypy(block, tmp_path):
+    guide = tmp_path / "guide.py"
+    guide.write_text(block.text, encoding="utf-8")
+    mypy = (sys.executable, "-m", "mypy", "--strict", "--follow-imports=silent")
+    async with run_program(*mypy, guide, asyncio_pool.__file__) as program:
+        finished = await program.end(None, 200)
+    assert finished.out.strip() == "Success: no issues found in 2 source files"

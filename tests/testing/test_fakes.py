@@ -247,3 +247,10 @@ async def test_bad_transport_fails(functions, reachable, message, autojump_clock
     bad = custom_transport(FakeTransport(reachable=reachable), **functions)
     with pytest.raises(AssertionError, match=message):
         await check_transport(bad, reachable=A, unreachable=B)
+
+
+async def test_transport_with_invalid_name_fails():
+    transport = custom_transport(FakeTransport(reachable=[A]))
+    transport.name = "no_host"
+    with pytest.raises(ValueError, match="is not a node name"):
+        await check_transport(transport, reachable=A, unreachable=B)
