@@ -131,6 +131,20 @@ async def test_stream_that_meets_a_drain_is_not_lost(autojump_clock, steps):
         nursery.cancel_scope.cancel()
 
 
+@remote
+async def endless() -> AsyncIterator[int]:
+    yield 1
+    await trio.sleep_forever()
+
+
+async def test_lost_connection_is_not_blamed_on_a_drain(autojump_clock):
+    async with open_cluster(endless) as (caller, worker), caller.stream(endless) as items:
+        await anext(items)
+        await worker.disconnect(caller.name)
+        with pytest.raises(ProcessDown, match="the connection was lost"):
+            await anext(items)
+
+
 @pytest.mark.parametrize("steps", [0, 4, 8, 12, 16, 20, 200])
 async def test_drain_leaves_waiting_streams_to_other_nodes(autojump_clock, steps):
     started = []
