@@ -23,7 +23,7 @@ from barnacle_trio.distribution._connections.handshake import Identity
 from barnacle_trio.distribution._protocol.frames import Flag
 from barnacle_trio.epmd import open_registration, serve_epmd
 from tests.support.beam import COOKIE, open_beam, unique
-from tests.support.cli_lab import assert_fails, barnacle, output, tls_flags
+from tests.support.cli_lab import assert_fails, barnacle, environ, output, run_python, tls_flags
 from tests.support.cluster_lab import sees
 from tests.support.epmd_lab import says, stand_in
 from tests.support.handshakes import FLAGS, OTP_29, challenge_message, framed, status
@@ -341,3 +341,36 @@ async def test_node_behind_port_forward():
     assert step == "handshake"
     assert f'start it as {PEER}, with listen=("0.0.0.0", {port})' in advice
     assert "172.17.0.2" not in advice
+
+
+DOCTOR_WITH_FAKE_RESOLVER = """
+import socket, time
+from barnacle_trio.__main__ import main
+
+def getaddrinfo(host, *_args):
+    if isinstance(host, bytes):  # not the check whether the host is an address
+        {behaviour}
+    raise socket.gaierror(socket.EAI_NONAME, "no such host")
+
+socket.getaddrinfo = getaddrinfo
+main()
+"""
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "timeout", "advice"),
+    [
+        ("time.sleep(60)", 0.1, "check this machine's name servers"),
+        ("raise socket.gaierror(socket.EAI_AGAIN, 'later')", 60, "check this machine's name"),
+        ("pass", 60, "add the host to DNS"),
+    ],
+    ids=["silent", "resolver gives up", "unknown host"],
+)
+async def test_advice_fits_failure_of_fake_resolver(behaviour, timeout, advice):
+    code = DOCTOR_WITH_FAKE_RESOLVER.format(behaviour=behaviour)
+    arguments = ("doctor", "a@db.test", "--json", "--timeout", str(timeout))
+    async with run_python("-c", code, *arguments, env=environ()) as program:
+        finished = await program.end(None)
+
+    assert_fails(finished, 1, "cannot resolve 'db.test'")
+    assert finished.json_lines()[-1]["advice"].startswith(advice)
