@@ -201,6 +201,18 @@ async def test_replaced_method_of_transport_is_kept():
 
 
 @in_loop
+async def test_transport_can_be_patched_while_barnacle_runs():
+    outage = OSError("the back end is down")
+    async with open_memory_nodes(LOCAL) as (node,):
+        transport = pool(node)
+        async with aio.open_barnacle(STRATEGY, transport) as barnacle:
+            await barnacle.wait_for_nodes(1)
+            with mock.patch.object(transport, "connect", mock.AsyncMock(side_effect=outage)):
+                await aio.run(transport.disconnect, PEER)
+                assert (await barnacle.refresh()).failed == {PEER: outage}
+
+
+@in_loop
 async def test_patched_method_of_node_is_used():
     async with open_memory_nodes(LOCAL, PEER) as (node, _):
         await node.connect(PEER)
