@@ -6,7 +6,7 @@ from typing import Protocol
 
 import trio
 
-from barnacle_trio._errors import BarnacleError
+from barnacle_trio._errors import BarnacleError, message_of
 from barnacle_trio._events import RefreshResult
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import error_text
@@ -86,8 +86,8 @@ def _encode_status(status: Status) -> dict[object, object]:
 
 
 def _encode_error(error: Exception | None) -> str | None:
-    return None if error is None else _message_of(error) or type(error).__name__
+    return None if error is None else _message_of(error)
 
 
 def _message_of(error: Exception) -> str:
-    return error_text(error, 500) if isinstance(error, ExceptionGroup) else str(error)
+    return error_text(error, 500) if isinstance(error, ExceptionGroup) else message_of(error)
