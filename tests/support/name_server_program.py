@@ -76,15 +76,17 @@ async def main(folder):
         async with (
             open_node(PLAIN, cookie=COOKIE) as plain,
             open_node(SECURE, cookie=COOKIE, tls=lab.options("peers.test", file="peer")),
+            trio.open_nursery() as serving,
         ):
-            await services.start(plain.serve, double)
+            await serving.start(plain.serve, double)
             async with trio.open_nursery() as clients:
                 clients.start_soon(connect_on_trio, "trio", PLAIN)
                 clients.start_soon(partial(connect_on_trio, "tls", SECURE, tls=lab.options()))
                 clients.start_soon(trio.to_thread.run_sync, asyncio.run, connect_on_asyncio())
                 clients.start_soon(trio.to_thread.run_sync, call_with_blocking_client)
                 clients.start_soon(follow_moving_peer, name_server)
-            services.cancel_scope.cancel()
+            serving.cancel_scope.cancel()
+        services.cancel_scope.cancel()
 
 
 if __name__ == "__main__":
