@@ -1,4 +1,4 @@
-"""The pool of TCP connections in docs/guides/running.md, with real sockets and back ends."""
+"""The pool of TCP connections in docs/guides/transports.md, with real sockets and back ends."""
 
 import asyncio
 import socket
