@@ -11,6 +11,9 @@ from hypothesis import strategies as st
 
 from barnacle_trio import ConfigurationError, NodeName, epmd, merge, postgres, run_once
 from barnacle_trio._util.matching import matcher
+from tests.support.cli_lab import barnacle
+from tests.support.epmd_lab import mute, stand_in
+from tests.support.postgres_server import HOST
 from tests.support.process import until
 from tests.support.programs import skip_reason
 from tests.support.strategies import LOCAL, outcome, serving
@@ -95,6 +98,22 @@ async def test_one_off_query_is_not_announced(database):
             return len(await database.execute(sessions)) == 1
 
         await until(only_peer_is_connected)
+
+
+async def test_one_off_query_without_enough_time_is_partial(database, steady_clock):
+    async with serving(postgres(database.dsn(), interval=0.3), PEER):
+        assert await outcome(postgres(database.dsn()), within=3) == ("partial", {PEER})
+
+
+@pytest.mark.slow
+async def test_discover_reports_partial_result_after_silent_host(database, nursery):
+    ports = f"{await stand_in(nursery, mute)},{database.port}"
+    dsn = database.dsn(host=f"{HOST},{HOST}", port=ports)
+    async with serving(postgres(database.dsn(), interval=0.3), PEER):
+        result = await barnacle("discover", f"postgres:barnacle@{dsn}")
+    assert result.code == 3, result
+    assert PEER in result.out
+    assert "partial" in result.out + result.err
 
 
 def listen(session, *channels):

@@ -12,11 +12,18 @@ import trustme
 from barnacle_trio import NodeDown, Refreshed, RefreshFailed, open_barnacle, postgres
 from barnacle_trio._errors import DiscoveryError
 from barnacle_trio.testing import EventRecorder, MemoryNetwork
-from tests.support.epmd_lab import connect, mute, says, stand_in
+from tests.support.epmd_lab import mute, says, stand_in
 from tests.support.ports import free_port
-from tests.support.postgres_server import HOST, NOBODY, PASSWORD, USER
-from tests.support.process import run_program, until
-from tests.support.programs import require_program, skip_reason
+from tests.support.postgres_server import (
+    HOST,
+    NOBODY,
+    PASSWORD,
+    USER,
+    hold_notification_lock,
+    open_pooler,
+)
+from tests.support.process import until
+from tests.support.programs import skip_reason
 from tests.support.strategies import LOCAL, ask, serving
 
 pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
@@ -247,6 +254,26 @@ async def test_wrong_separator_does_not_leak_password(database, caplog, key, val
     assert "barley" not in f"{strategy} {error} {error.__cause__!r} {caplog.text}"
 
 
+@pytest.mark.parametrize("scheme", ["postgresql", "postgres", "postgresql+psycopg", "ecto"])
+async def test_url_in_service_file_does_not_leak_password(
+    database, caplog, monkeypatch, tmp_path, scheme
+):
+    caplog.set_level(logging.DEBUG)
+    file = tmp_path / "pg_service.conf"
+    monkeypatch.setenv("PGSERVICEFILE", str(file))
+    dsn = database.dsn(dbname=f"{scheme}://app:barley@db/shop")
+    file.write_text("\n".join(["[mine]", *dsn.split(), ""]))
+
+    error = (await ask(postgres("service=mine"))).error
+    assert "must not be a URL" in error.reason
+    assert "barley" not in f"{error} {error.__cause__!r} {caplog.text}"
+
+
+def test_link_in_server_error_is_kept():
+    message = "ERROR:  the endpoint is not specified; see https://example.com/endpoints"
+    assert PostgresError(message).reason == message
+
+
 async def test_wrong_separator_after_working_host_connects(database):
     async with serving(postgres(database.dsn(host=f"{HOST},password=barley"))) as served:
         await served.names()
@@ -320,35 +347,6 @@ async def test_duplicate_errors_are_merged():
 
 
 SHARED_SESSION_ERROR = "is a pooler that shares sessions between clients"
-
-
-@asynccontextmanager
-async def open_pooler(server, mode, *, port=None, **settings):
-    """Run PgBouncer with the given ``pool_mode``, and yield a connection string for it."""
-    port = port or free_port()
-    users = server.folder / "pgbouncer.users"
-    config_file = server.folder / "pgbouncer.ini"
-    users.write_text(f'"{USER}" "{PASSWORD}"\n')
-    config = {
-        "listen_addr": HOST,
-        "listen_port": port,
-        "unix_socket_dir": "",
-        "auth_type": "scram-sha-256",
-        "auth_file": users,
-        "pool_mode": mode,
-        **({"user": NOBODY["user"]} if NOBODY else {}),
-        **settings,
-    }
-    lines = "\n".join(f"{key} = {value}" for key, value in config.items())
-    config_file.write_text(
-        f"[databases]\n* = host={HOST} port={server.port}\n[pgbouncer]\n{lines}\n"
-    )
-    for file in (users, config_file):
-        file.chmod(0o644)
-
-    async with run_program(require_program("pgbouncer"), config_file, cwd=server.folder):
-        await (await connect(port, HOST)).aclose()  # Wait until it is listening.
-        yield server.dsn(port=port)
 
 
 @asynccontextmanager
@@ -442,31 +440,6 @@ async def test_full_server_works(database_of_worker, short_timeouts):
     await database_of_worker.ensure_running("max_connections=2", "superuser_reserved_connections=0")
     async with open_two_nodes(database_of_worker.dsn()) as served:
         await wait_until_discovered(*served)
-
-
-@asynccontextmanager
-async def hold_notification_lock(database):
-    """Let a commit with a NOTIFY wait for a synchronous standby that does not exist."""
-
-    async def set_standby(name):
-        await database.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
-        await database.execute("SELECT pg_reload_conf()")
-
-    async def is_waiting():
-        if await database.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
-            return True
-        if not nursery.child_tasks:  # The server may not have read the setting yet.
-            nursery.start_soon(database.execute, "CREATE TABLE t (); DROP TABLE t; NOTIFY t")
-        return False
-
-    async with trio.open_nursery() as nursery:
-        await set_standby("gone")
-        try:
-            await until(is_waiting)
-            yield
-        finally:
-            with trio.move_on_after(5, shield=True):
-                await set_standby("")
 
 
 @pytest.mark.slow

@@ -6,16 +6,17 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import psutil
 import pytest
 import trio
 
+from tests.support.epmd_lab import connect
 from tests.support.platforms import is_root, require_posix, socket_folder_parent
 from tests.support.ports import free_port
-from tests.support.process import is_running, until
+from tests.support.process import is_running, run_program, until
 from tests.support.programs import require_libpq, require_program, skip_unless_ci
 
 HOST = "127.0.0.1"
@@ -193,3 +194,57 @@ def postgres_cluster():
             yield server
         finally:
             server.end()
+
+
+@asynccontextmanager
+async def open_pooler(server, mode, *, port=None, **settings):
+    """Run PgBouncer with the given ``pool_mode``, and yield a connection string for it."""
+    port = port or free_port()
+    users = server.folder / "pgbouncer.users"
+    config_file = server.folder / "pgbouncer.ini"
+    users.write_text(f'"{USER}" "{PASSWORD}"\n')
+    config = {
+        "listen_addr": HOST,
+        "listen_port": port,
+        "unix_socket_dir": "",
+        "auth_type": "scram-sha-256",
+        "auth_file": users,
+        "pool_mode": mode,
+        **({"user": NOBODY["user"]} if NOBODY else {}),
+        **settings,
+    }
+    lines = "\n".join(f"{key} = {value}" for key, value in config.items())
+    config_file.write_text(
+        f"[databases]\n* = host={HOST} port={server.port}\n[pgbouncer]\n{lines}\n"
+    )
+    for file in (users, config_file):
+        file.chmod(0o644)
+
+    async with run_program(require_program("pgbouncer"), config_file, cwd=server.folder):
+        await (await connect(port, HOST)).aclose()  # Wait until it is listening.
+        yield server.dsn(port=port)
+
+
+@asynccontextmanager
+async def hold_notification_lock(database):
+    """Let a commit with a NOTIFY wait for a synchronous standby that does not exist."""
+
+    async def set_standby(name):
+        await database.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        await database.execute("SELECT pg_reload_conf()")
+
+    async def is_waiting():
+        if await database.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"):
+            return True
+        if not nursery.child_tasks:  # The server may not have read the setting yet.
+            nursery.start_soon(database.execute, "CREATE TABLE t (); DROP TABLE t; NOTIFY t")
+        return False
+
+    async with trio.open_nursery() as nursery:
+        await set_standby("gone")
+        try:
+            await until(is_waiting)
+            yield
+        finally:
+            with trio.move_on_after(5, shield=True):
+                await set_standby("")
