@@ -10,9 +10,16 @@ from barnacle_trio import DiscoveryError, NodeDown, NodeName, NodeUp, PeerUnreac
 from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle, _throttle
 from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
-from barnacle_trio.testing import HANG, FakeTransport
+from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, C, open_connected, open_world
 from tests.support.cluster_lab import open_all
+
+
+class WrongPassword(HandshakeRefused):
+    """A user's subclass that does not call ``super().__init__``."""
+
+    def __init__(self, user):
+        self.user = user
 
 
 def make_names(number, name="n"):
@@ -75,6 +82,15 @@ async def test_refresh_waits_for_dial_of_real_name(autojump_clock):
         world.transport.peer(listed).on_connect = WrongNode(listed, actual)
         world.transport.peer(listed).delay = world.transport.peer(actual).delay = 1
         assert (await world.barnacle.refresh()).nodes == {actual}
+
+
+async def test_refresh_does_not_wait_for_dropped_peers(autojump_clock):
+    names = make_names(12)
+    strategy = ScriptedStrategy(names, names, [A])
+    async with open_world(silent=names, strategy=strategy, max_dials=1) as world:
+        with trio.fail_after(3600):
+            await world.barnacle.refresh()  # A later round drops names that still wait for a slot.
+        assert 0 < len([name for name in names if world.transport.dials_of(name)]) < len(names)
 
 
 async def test_alias_is_dropped_when_another_node_answers(autojump_clock):
@@ -184,6 +200,7 @@ async def test_dial_without_connection_fails(abilities, autojump_clock):
         CookieRejected("no"),
         NameTakenError("no"),
         HandshakeRefused("no"),
+        WrongPassword("user"),
         ExceptionGroup("of a nursery", [CookieRejected("no")]),
     ],
     ids=lambda error: type(error).__name__,
