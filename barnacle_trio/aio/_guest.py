@@ -83,6 +83,9 @@ class GuestRun:
         if (error := self.ended.result()) is not None:
             raise error
 
+    def is_current_thread(self) -> bool:
+        return get_ident() == self._thread_id
+
     def check_loop(self, *, is_async: bool = True) -> None:
         """Raise if the guest run has ended, or if the caller is not in its asyncio loop.
 
@@ -91,7 +94,7 @@ class GuestRun:
         if self.ended.done():
             raise _closed_error()
 
-        is_same_thread = get_ident() == self._thread_id
+        is_same_thread = self.is_current_thread()
         if not is_same_thread or (is_async and asyncio.get_running_loop() is not self.loop):
             raise RuntimeError(
                 "this object belongs to another asyncio loop, so the call was not made. In a "

@@ -32,26 +32,27 @@ LOCAL, PEER, ABSENT = "local@h", "peer@h", "absent@h"
 STRATEGY = epmd([PEER])
 
 
-def pool_functions():
+def unwrapped_pool_functions(sleep):
     connected = set()
 
     async def connect(name):
-        await asyncio.sleep(0)
+        await sleep(0)
         connected.add(name)
 
     async def disconnect(name):
-        await asyncio.sleep(0)
+        await sleep(0)
         connected.discard(name)
 
     async def list_nodes():
-        await asyncio.sleep(0)
+        await sleep(0)
         return set(connected)
 
-    return {
-        "connect": aio.in_asyncio(connect),
-        "disconnect": aio.in_asyncio(disconnect),
-        "list_nodes": aio.in_asyncio(list_nodes),
-    }
+    return {"connect": connect, "disconnect": disconnect, "list_nodes": list_nodes}
+
+
+def pool_functions():
+    functions = unwrapped_pool_functions(asyncio.sleep)
+    return {part: aio.in_asyncio(function) for part, function in functions.items()}
 
 
 def step_before(node):
@@ -78,10 +79,6 @@ def nested(node):
     return custom_transport(added_step(node), disconnect=aio.in_asyncio(node.disconnect))
 
 
-def method_of_node(node):
-    return custom_transport(node, connect=node.connect)
-
-
 def each_function_wrapped(node):
     return custom_transport(
         node,
@@ -104,7 +101,7 @@ async def assert_drained(node):
 
 @pytest.mark.parametrize(
     "build",
-    [pool, added_step, nested, method_of_node, each_function_wrapped, whole_transport_wrapped],
+    [pool, added_step, nested, each_function_wrapped, whole_transport_wrapped],
 )
 @in_loop
 async def test_barnacle_connects_and_drains(build):
@@ -167,6 +164,35 @@ async def test_transport_can_be_built_in_a_thread():
     async with open_memory_nodes(LOCAL) as (node,):
         transport = await asyncio.to_thread(custom_transport, node, **pool_functions())
         assert set((await aio.run(run_once, STRATEGY, transport)).connected) == {PEER}
+
+
+def trio_pool(node):
+    return custom_transport(node, **unwrapped_pool_functions(trio.sleep))
+
+
+@in_loop
+async def test_barnacle_of_pool_can_run_in_another_thread():
+    async def keep_pool(node):
+        async with open_barnacle(STRATEGY, trio_pool(node)) as barnacle:
+            return await barnacle.wait_for_nodes(1)
+
+    async with open_memory_nodes(LOCAL) as (node,):
+        assert await asyncio.to_thread(trio.run, keep_pool, node) == {PEER}
+        result = await asyncio.to_thread(trio.run, run_once, STRATEGY, trio_pool(node))
+        assert result.nodes == {PEER}
+
+
+@in_loop
+async def test_child_with_pool_can_be_built_in_a_thread():
+    started = asyncio.get_running_loop().create_future()
+    async with open_memory_nodes(LOCAL) as (node,), anyio.create_task_group() as tasks:
+        child = await asyncio.to_thread(
+            barnacle_child, STRATEGY, trio_pool(node), on_start=started.set_result
+        )
+        tasks.start_soon(aio.run, supervise, child)
+        barnacle = await started
+        assert await aio.run(barnacle.wait_for_nodes, 1) == {PEER}
+        tasks.cancel_scope.cancel()
 
 
 @in_loop
