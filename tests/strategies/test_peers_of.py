@@ -1,7 +1,7 @@
 """Tests for `peers_of`, with which a node that knows one peer finds the whole mesh."""
 
 from contextlib import asynccontextmanager
-from itertools import combinations
+from itertools import combinations, cycle
 
 import pytest
 import trio
@@ -160,3 +160,33 @@ async def test_python_and_beam_exchange_peers(erlang):
         found = await once(newcomer, node.name)
         assert found.nodes == {node.name, first.name, second.name}
         assert found.discovery_error is None
+
+
+async def test_dead_seed_does_not_make_discovery_unstable(network, autojump_clock, caplog):
+    delays = cycle([5, 0.5])  # The dial outlasts every other round.
+
+    async def connect(name):
+        if name == C:
+            await trio.sleep(next(delays))
+        await me.connect(name)
+
+    async with (
+        mesh(network, A) as (me, _),
+        open_barnacle(peers_of([A, C]), custom_transport(me, connect=connect)),
+    ):
+        await trio.sleep(600)
+
+    warnings = [line for line in caplog.messages if "discovery" in line]
+    assert 1 <= len(warnings) <= 2
+    assert "unstable" not in caplog.text
+
+
+async def test_error_of_seed_is_forgotten_once_it_connects(network, autojump_clock):
+    strategy = peers_of([A, C])
+    async with mesh(network, A) as (me, _):
+        await run_once(strategy, me)
+        async with network.open_node(C):
+            await me.connect(C)
+            network.cut(ME, C)
+            result = await run_once(strategy, me)
+    assert result.discovery_error.reason == f"{C} did not respond in time"
