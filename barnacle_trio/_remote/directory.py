@@ -84,6 +84,8 @@ class Directory:
             return f"{node} is not connected"
         if self.servers(group_of(definition), node):
             return f"{node or 'every node that serves it'} is draining or overloaded"
+        if node is not None and self._groups.scope(SCOPE).is_waiting_for(node):
+            return f"{node} has not reported yet what it serves; it may be busy or frozen"
 
         problem = describe_unserved("it", self._served_names(node), node)
         return problem + self.versions.describe_difference(definition, node)

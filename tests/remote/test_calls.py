@@ -242,6 +242,34 @@ async def test_call_waits_for_a_worker(autojump_clock, caplog):
         nursery.cancel_scope.cancel()
 
 
+async def test_stalled_node_is_not_said_to_serve_nothing(network, autojump_clock):
+    async with (
+        network.open_node(CALLER) as caller,
+        network.open_node(ONE) as worker,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(worker.serve, nap)
+        await caller.connect(ONE)
+        network.cut(CALLER, ONE)
+        with pytest.raises(ProcessDown, match=f"{ONE} has not reported yet what it serves"):
+            await caller.run(nap.options(node=ONE), 0)
+
+        network.heal(CALLER, ONE)
+        await trio.sleep(5)
+        assert await caller.run(nap.options(node=ONE), 0) == 0
+        nursery.cancel_scope.cancel()
+
+
+async def test_node_that_has_replied_is_said_to_serve_nothing(network, autojump_clock):
+    """A node without workers is asked again periodically, and those requests are pending too."""
+    async with network.open_node(CALLER) as caller, network.open_node(ONE):
+        await caller.connect(ONE)
+        for _ in range(2):
+            with pytest.raises(ProcessDown, match=r"does not serve it \(served: none\)"):
+                await caller.run(nap.options(node=ONE), 0)
+            network.cut(CALLER, ONE)
+
+
 async def test_option_node(autojump_clock):
     @remote
     async def where() -> str: ...
