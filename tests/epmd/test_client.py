@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import NodeName, _errors
+from barnacle_trio._util.sockets import reusing_addresses
 from barnacle_trio.epmd import Epmd, PortEntry, _client, lookup, names, open_registration
 from barnacle_trio.epmd import _wire as wire
 from tests.support.cluster_lab import black_hole
@@ -166,6 +167,15 @@ async def test_connect_is_retried_each_second(autojump_clock, monkeypatch):
             await names("127.0.0.1", port)
     # Windows needs more than two seconds to report a refusal, so its later attempts last longer.
     assert opened == ([0, 1, 4] if WINDOWS else [0, 1, 2, 3, 4])
+
+
+async def test_timeout_of_dial_does_not_blame_its_finished_lookup(autojump_clock):
+    with (
+        black_hole() as port,
+        reusing_addresses("known.test", ["127.0.0.1"]),
+        pytest.raises(_errors.PeerUnreachable, match=r"did not answer within 5 s$"),
+    ):
+        await names("known.test", port)
 
 
 async def test_caller_deadline_propagates(nursery):

@@ -122,6 +122,20 @@ async def test_no_response_gives_partial_answer(mapper, epmd_port, answer, nurse
         assert isinstance(error.__cause__, (PeerUnreachable, RemoteProtocolError))
 
 
+class SlowHosts(Hosts):
+    async def getaddrinfo(self, *arguments):
+        await trio.sleep(3)
+        return await super().getaddrinfo(*arguments)
+
+
+@pytest.mark.parametrize(("within", "text"), [(10, "within 2 s"), (1, "in time")])
+async def test_slow_fake_resolver_is_named_in_the_error(autojump_clock, within, text):
+    trio.socket.set_custom_hostname_resolver(SlowHosts({"slow.test": HERE}))
+    answer = await ask(partial(NodeNamer(ASK).answer, ["slow.test"]), LOCAL, within=within)
+    assert text in reason(answer)
+    assert "the lookup of" in reason(answer)
+
+
 async def test_no_hosts_is_not_a_failure():
     unknown = DiscoveryError("half of the hosts are unknown")
     assert kind_and_nodes(await ask_at(errors=[unknown])) == ("partial", set())
