@@ -1,4 +1,4 @@
-"""The pool of docs/guides/transports.md, written for asyncio. Tests run it, and check it with mypy."""
+"""The pool of docs/guides/transports.md, written for asyncio. Tests run and type-check it."""
 
 import asyncio
 
