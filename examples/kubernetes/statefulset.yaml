@@ -8,8 +8,8 @@ spec:
   serviceName: my-app
   replicas: 3
   minReadySeconds: 15 # keeps the other pods until a replaced one has had time to join
-  # Start all pods concurrently. With this policy, Kubernetes 1.33 ignores minReadySeconds, and
-  # can stop all pods within seconds; 1.34 honours it. On 1.33, remove the next line before you
+  # Start all pods concurrently. With this policy, Kubernetes before 1.34 ignores minReadySeconds,
+  # and can stop all pods within seconds. On those versions, remove the next line before you
   # create the StatefulSet, because the policy cannot be changed later.
   podManagementPolicy: Parallel
   selector:
