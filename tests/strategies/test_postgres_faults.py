@@ -254,7 +254,7 @@ async def test_wrong_separator_does_not_leak_password(database, caplog, key, val
     assert "barley" not in f"{strategy} {error} {error.__cause__!r} {caplog.text}"
 
 
-@pytest.mark.parametrize("scheme", ["postgresql", "postgres", "postgresql+psycopg", "ecto"])
+@pytest.mark.parametrize("scheme", ["postgresql", "postgres", "postgresql+psycopg", "postgis"])
 async def test_url_in_service_file_does_not_leak_password(
     database, caplog, monkeypatch, tmp_path, scheme
 ):
