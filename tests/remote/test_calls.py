@@ -261,8 +261,8 @@ async def test_stalled_node_is_not_said_to_serve_nothing(network, autojump_clock
 
 
 async def test_node_that_has_replied_is_said_to_serve_nothing(network, autojump_clock):
-    """A node without workers is asked again periodically, and those requests are pending too."""
-    async with network.open_node(CALLER) as caller, network.open_node(ONE):
+    """A client keeps asking a node without workers, so one of its requests is often pending."""
+    async with network.open_node(CALLER, hidden=True) as caller, network.open_node(ONE):
         await caller.connect(ONE)
         for _ in range(2):
             with pytest.raises(ProcessDown, match=r"does not serve it \(served: none\)"):
