@@ -1,6 +1,7 @@
 """Tests of reconnecting to lost nodes, and of the order of dials."""
 
 import logging
+from dataclasses import dataclass
 from itertools import pairwise
 
 import pytest
@@ -220,6 +221,18 @@ async def test_refusal_is_quarantined(error, autojump_clock):
         world.transport.dial_in(A)
         assert world.barnacle.nodes.value == {A, B}
         assert world.barnacle.status().peers[A].state == "connected"
+
+
+async def test_refusal_can_be_a_dataclass_with_a_location(autojump_clock):
+    @dataclass
+    class Refused(HandshakeRefused):
+        location: int
+        user: str
+
+    async with open_world(A) as world:
+        world.transport.peer(A).on_connect = Refused(9000, "user")
+        await trio.sleep(1)
+        assert world.barnacle.status().peers[A].state == "quarantined"
 
 
 async def test_repeated_failure_is_logged_once(autojump_clock, caplog):
