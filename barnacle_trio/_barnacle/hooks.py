@@ -22,6 +22,7 @@ class NodeHooks:
     closed: trio.Event | None = None  # It is set once the node has drained or closed.
     is_draining: Callable[[NodeName], bool] = lambda _peer: False
     joining: Joining = field(default_factory=Joining)
+    listens: bool = True  # Whether other nodes can dial this one.
 
 
 # The overviews of transports that are not nodes, keyed by `id` because a transport may be

@@ -144,6 +144,7 @@ async def set_up_node(
             auto_connect=options.auto_connect,
             answer_status=answer_status,
             member=member,
+            listens=options.listens,
             limits=limits,
         )
         async with run_node(options.name, network, settings, certificates) as node:

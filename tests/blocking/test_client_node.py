@@ -11,6 +11,7 @@ from barnacle_trio import (
     Node,
     aio,
     local_epmd,
+    open_barnacle,
     open_client_node,
     open_node,
 )
@@ -50,6 +51,19 @@ async def test_waiting_call_makes_a_lonely_client_poll_every_second(autojump_clo
         with pytest.raises(TimeoutError):
             await node.run(double.options(timeout=20), 1)
         assert len(polls) >= 22
+
+
+async def test_only_a_node_that_listens_advises_to_dial_it(autojump_clock, single_node, caplog):
+    async with (
+        open_client_node(ScriptedStrategy([]), cookie=COOKIE) as client,
+        open_barnacle(ScriptedStrategy([]), single_node),
+    ):
+        await trio.sleep(30)
+
+    [of_client] = [line for line in caplog.messages if f"{client.name} is alone" in line]
+    [of_node] = [line for line in caplog.messages if f"{single_node.name} is alone" in line]
+    assert of_client.endswith("found no peers. Checking again every 5 s.")
+    assert of_node.endswith(f"epmd:{single_node.name}")
 
 
 def test_asyncio_client_calls_a_worker(client_env, worker):
