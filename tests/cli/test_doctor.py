@@ -27,6 +27,7 @@ from tests.support.cli_lab import assert_fails, barnacle, environ, output, run_p
 from tests.support.cluster_lab import sees
 from tests.support.epmd_lab import says, stand_in
 from tests.support.handshakes import FLAGS, OTP_29, challenge_message, framed, status
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT
 from tests.support.tls_lab import YESTERDAY, Lab
@@ -140,6 +141,15 @@ def replying(*parts):
 async def test_closed_port():
     step, found, _advice = await expect_failure(PEER, "--fixed-port", free_port())
     assert (step, found) == ("port", "127.0.0.1: nothing is listening (connection refused)")
+
+
+@needs_loopback_addresses
+async def test_node_is_named_after_another_address(monkeypatch):
+    monkeypatch.setenv("ERL_EPMD_PORT", str(free_port()))
+    async with open_node("bob@127.0.0.2", cookie=COOKIE):
+        step, _found, advice = await expect_failure("bob@127.0.0.3")
+    assert step == "port mapper"
+    assert "its name may have another address of that host" in advice
 
 
 async def test_port_mapper_checks(monkeypatch, nursery):
