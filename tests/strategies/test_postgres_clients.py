@@ -217,6 +217,18 @@ async def test_connected_worker_with_rare_heartbeats_stays(database, steady_cloc
         await discovery.names()
 
 
+async def test_connected_node_that_does_not_match_is_not_listed(database, steady_clock):
+    async with (
+        open_listening_client(database, match="dead", **FAST) as (client, discovery),
+        open_worker(database.dsn(), **FAST) as worker,
+    ):
+        await client.connect(worker)
+        await announce(database, DEAD)
+        await discovery.names(DEAD)
+        await discovery.names()  # The check that expired this name has also seen the connection.
+        assert set(await client.list_nodes()) == {worker}
+
+
 @pytest.mark.slow
 async def test_connected_worker_stays_while_heartbeats_are_blocked(database_of_worker):
     database = database_of_worker
