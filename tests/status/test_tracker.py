@@ -316,6 +316,43 @@ async def test_encoded_status_fits_size_limit(autojump_clock):
             assert " more nodes" in render_text(status)
 
 
+def conditions_of_peers(node):
+    return {name: peer.condition for name, peer in node.status().peers.items()}
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+async def test_client_is_not_a_peer(autojump_clock, network, is_early):
+    async with (
+        network.open_node(A) as node,
+        network.open_node(B),
+        network.open_node(C, hidden=True) as client,
+    ):
+        if is_early:
+            await client.connect(A)
+            await trio.sleep(0.1)
+
+        async with open_barnacle(epmd([B]), node) as barnacle:
+            await barnacle.wait_for_nodes(1, held_for=2)
+            await client.connect(A)
+            network.cut(A, B)
+            await trio.sleep(60)
+            assert node.hidden_nodes.value == {C}
+            assert conditions_of_peers(node) == {B: "away"}
+
+
+async def test_listed_hidden_node_that_connected_early_is_a_peer(autojump_clock, network):
+    async with network.open_node(A) as node, network.open_node(B, hidden=True) as hidden:
+        await hidden.connect(A)
+        await trio.sleep(0.1)
+
+        async with open_barnacle(epmd([B]), node):
+            await trio.sleep(1)
+            assert conditions_of_peers(node) == {B: "up"}
+            network.cut(A, B)
+            await trio.sleep(60)
+            assert conditions_of_peers(node) == {B: "away"}
+
+
 async def test_history_ignores_hidden_tools(autojump_clock, network):
     async with network.open_node("a@h") as node, network.open_node("b@h") as other:
         async with network.open_node("barnacle_ask@h", hidden=True) as command:
