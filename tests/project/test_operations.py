@@ -164,7 +164,7 @@ async def test_recipes(tmp_path):
 async def test_port_forward_into_a_network_namespace(shop):
     [module] = (block.text for block in blocks("python") if "def count_stock" in block.text)
     (shop / "shop.py").write_text(module)
-    [text] = texts("sh")
+    [text] = [text for text in texts("sh") if "docker run" in text]
     serve, call = (shlex.split(line) for line in re.findall(r"barnacle (.*)", text))
     env = environ(BARNACLE_COOKIE="5f" * 32, PYTHONPATH=str(ROOT))
 
