@@ -1,9 +1,11 @@
 """Closing, garbage collection, exit, Ctrl-C and forks."""
 
 import _thread
+import json
 import os
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -213,6 +215,57 @@ in_child(lambda: None)
 print(client.run(double, 3))
 """)
     assert script.finish() == ["2", "4", "6"]
+
+
+@pytest.mark.parametrize(
+    "second_use",
+    [
+        "print(blocking.Client(strategy, connect_timeout=30).run(double, 21))",
+        pytest.param("in_child(lambda: print(client.run(double, 21)))", marks=needs_fork),
+    ],
+    ids=["second client", "fork"],
+)
+def test_remember_is_shared_while_it_reads_its_file(worker, start_script, tmp_path, second_use):
+    file = tmp_path / "nodes.json"
+    file.write_text(json.dumps({"version": 1, "nodes": {worker.name: int(time.time())}}))
+    file.chmod(0o600)
+    script = start_script(f"""
+import logging
+from barnacle_trio import remember
+from barnacle_trio.testing import ScriptedStrategy
+
+def hang_at_first_read(event, arguments):
+    if event == "open" and str(arguments[0]).endswith("nodes.json") and not reading.is_set():
+        reading.set()
+        time.sleep(600)
+
+logging.disable()
+reading = threading.Event()
+sys.addaudithook(hang_at_first_read)
+strategy = remember(ScriptedStrategy(OSError("the source is down")), {str(file)!r})
+client = blocking.Client(strategy, connect_timeout=30)
+client.rpc({worker.name!r}, "worker", "peers")
+reading.wait()
+{second_use}
+""")
+    assert script.finish() == ["42"]
+
+
+@needs_fork
+def test_child_inherits_remembered_nodes(worker, start_script, tmp_path):
+    file = tmp_path / "missing" / "nodes.json"
+    script = start_script(f"""
+import logging
+from barnacle_trio import remember
+from barnacle_trio.testing import ScriptedStrategy
+
+logging.disable()
+source = ScriptedStrategy([{worker.name!r}], OSError("the source is down"))
+client = blocking.Client(remember(source, {str(file)!r}), connect_timeout=30)
+client.run(double, 0)
+in_child(lambda: print(client.run(double, 21)))
+""")
+    assert script.finish() == ["42"]
 
 
 @pytest.mark.slow

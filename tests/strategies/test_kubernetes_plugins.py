@@ -16,11 +16,12 @@ from barnacle_trio.strategies._kubernetes import plugins
 from barnacle_trio.strategies._kubernetes.access import read_kubeconfig
 from barnacle_trio.strategies._kubernetes.plugins import CredentialCache
 from tests.support.kube_config import ADMIN_TOKEN, AUTHORITY, SECRET, config, data, read, refused
-from tests.support.kube_fake import populate, strategy_of
+from tests.support.kube_fake import populate, strategy_of, write_kubeconfig
 from tests.support.platforms import WINDOWS, needs_posix
 from tests.support.process import (
     KILL_SIGNAL,
     is_running,
+    run_program,
     until,
     until_gone,
     write_python_executable,
@@ -121,6 +122,41 @@ async def test_401_reruns_plugin(kube, tmp_path, program):
     for runs in (4, 5):  # The token stays invalid, so the plugin runs once per answer.
         assert "returned 401" in await refused(strategy(LOCAL))
         assert len(program.runs()) == runs
+
+
+async def test_concurrent_rounds_share_one_run(kube, tmp_path, program):
+    strategy = strategy_of(kube, tmp_path, user())
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(strategy, LOCAL)
+    assert len(program.runs()) == 1
+
+
+SHARING_PROGRAM = """
+import os, sys, threading, trio
+from barnacle_trio import NodeName, kubernetes
+
+async def discover():
+    with trio.fail_after(20):
+        print(*await strategy(NodeName("my_app@127.0.0.1")), flush=True)
+
+strategy = kubernetes("app=my-app", lookup="pods", kubeconfig=sys.argv[1])
+threading.Thread(target=trio.run, args=[discover]).start()
+if input() == "thread" or os.fork() == 0:
+    trio.run(discover)
+"""
+
+
+@pytest.mark.parametrize("sharer", ["thread", pytest.param("fork", marks=needs_posix("fork"))])
+async def test_other_event_loop_does_not_wait_for_plugin(kube, tmp_path, program, sharer):
+    # The first run of the plugin ends only once a second run has started.
+    program.write(f"{PROGRAM}\nwhile len(open(here + '/runs').readlines()) < 2: time.sleep(0.01)")
+    kubeconfig = write_kubeconfig(kube, tmp_path, user())
+    async with run_program(sys.executable, "-c", SHARING_PROGRAM, kubeconfig) as sharing:
+        await until((program.folder / "runs").read_text)
+        await sharing.write(f"{sharer}\n")
+        result = await sharing.end(None)
+    assert result.out.count("my_app@10.0.0.7") == 2, result
 
 
 async def test_plugin_provides_certificate(kube, tmp_path, program):
