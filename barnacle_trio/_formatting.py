@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import accumulate
 
 _GAP = " [...] "
@@ -37,6 +38,13 @@ def cut_middle(text: str, limit: int = 200) -> str:
 
     tail = limit // 4
     return text[: limit - tail - len(_GAP)] + _GAP + text[-tail:]
+
+
+def cut_at_password(text: str) -> str:
+    """Cut a misplaced URL, DSN or strategy spec at its password, so that an error can quote it."""
+    # The digits in `http://host:8080` are a port, since no `@` follows.
+    start = r"://[^\s/:\[]*:(?!\d{1,5}\b[^@]*\Z)|(?:password|secret|cookie|token)\s*="
+    return re.sub(rf"(?is)({start}).*?('?)\Z", r"\1...\2", text[:1000])
 
 
 def safe_repr(value: object, limit: int = 80) -> str:

@@ -10,6 +10,14 @@ from typing import Any
 
 from barnacle_trio._errors import ConfigurationError, printable
 
+# A class of records has at least one of these attributes.
+_RECORD_ATTRIBUTES = (
+    "__dataclass_fields__",
+    "__attrs_attrs__",
+    "__repr_args__",  # pydantic
+    "__match_args__",  # named tuples and msgspec
+)
+
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Like `inspect.signature`, but annotations may use names that are not defined yet."""
@@ -110,3 +118,17 @@ def function_name(function: object) -> str:
     """Return a function's name for logs. Its `repr` could reveal secrets in bound arguments."""
     function = _unwrap_partial(function)
     return printable(str(getattr(function, "__qualname__", type(function).__qualname__)))
+
+
+def is_record_instance(value: object) -> bool:
+    """Return whether a value is an instance of a dataclass, a pydantic model or the like."""
+    return any(hasattr(type(value), name) for name in _RECORD_ATTRIBUTES)
+
+
+def has_generated_repr(function: object) -> bool:
+    """Return whether `repr` lists all bound arguments or fields, one of which may be a token."""
+    code = getattr(type(function).__repr__, "__code__", None)
+    if code and code.co_filename == getattr(inspect.getmodule(type(function)), "__file__", None):
+        return False  # The author of the class has written it.
+
+    return is_record_instance(function) or isinstance(function, functools.partial)

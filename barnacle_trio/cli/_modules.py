@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._errors import leaf_exceptions
-from barnacle_trio._formatting import shorten
+from barnacle_trio._formatting import cut_at_password, shorten
 from barnacle_trio._remote.function import (
     Definition,
     definition_of,
@@ -40,8 +40,8 @@ def check_target(target: str) -> None:
     is_path = module.endswith(".py") or "/" in module or "\\" in module
     if is_path or not all(module.split(".")) or (colon and not function.isidentifier()):
         raise ConfigurationError(
-            f"expected MODULE or MODULE:FUNCTION, got {shorten(target)}: for the file "
-            "app/tasks.py in the current directory, write app.tasks"
+            f"expected MODULE or MODULE:FUNCTION, got {shorten(cut_at_password(target))}: "
+            "for the file app/tasks.py in the current directory, write app.tasks"
         )
 
 

@@ -204,6 +204,29 @@ def test_remote_output_is_shown(long_running, cli, capfd):
     assert re.fullmatch(rf"{CLOCK}\[a@b\] hello\n", capfd.readouterr().err)
 
 
+SECRET = "made-up-secret"
+DSN = f"postgresql://ann:{SECRET}@127.0.0.1:1/shop"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fragment"),
+    [
+        (["run", f"--strategy=postgres:c@{DSN}"], "--strategy=..."),
+        (["serve", "shop", f"postgres:c@{DSN}"], "expected MODULE or MODULE:FUNCTION"),
+        (["discover", "local-epmd", f"--cookie={SECRET}"], "--cookie=..."),
+        (["run", f"--cookie {SECRET}", "local-epmd"], "--cookie ..."),
+        (["run", f"--cokie={SECRET}", "local-epmd"], "--cokie=..."),
+        (["status", "x@127.0.0.1", f"BARNACLE_COOKIE={SECRET}"], "BARNACLE_COOKIE=..."),
+        (["ping", DSN], "'postgresql://ann:...' is not a node name"),
+        (["status", "http://127.0.0.1:8080"], "'http://127.0.0.1:8080' is not a node name"),
+    ],
+)
+def test_usage_error_is_cut_only_at_a_secret(cli, arguments, fragment):
+    result = cli(*arguments)
+    assert_fails(result, 2, fragment)
+    assert SECRET not in result.out + result.err
+
+
 # -- the program ----------------------------------------------------------------------------------
 
 
