@@ -122,6 +122,8 @@ class Submitter:
     If ``node`` is given, only the workers on that node get jobs. With a ``declaration``, the jobs
     are calls of a remote function.
 
+    ``will_redial(node)`` returns whether a barnacle would connect to that node again after a loss.
+
     ``on_no_worker`` is called, instead of logging a warning, when jobs have waited for some seconds
     without any worker. If it returns an exception, those jobs fail with it.
 
@@ -138,6 +140,7 @@ class Submitter:
         scope: Scope,
         call: Callable[[Pid, Any], Awaitable[Any]],
         prober: ConnectionManager,
+        will_redial: Callable[[NodeName], bool],
         nursery: trio.Nursery,
         node: str | None = None,
         on_no_worker: Callable[[], Exception | None] | None = None,
@@ -157,6 +160,7 @@ class Submitter:
         self._processes = processes
         self._scope = scope
         self._prober = prober
+        self._will_redial = will_redial
         self._call = call
         self._has_stand_ins = plain_workers is not None
         if plain_workers is not None:
@@ -357,9 +361,24 @@ class Submitter:
         for message in self._endpoint.take_messages():
             self._handle_message(message, now)
 
+        if self._prober.was_paused(now) and self.waiting:
+            self._avoid_closed_connections(now)
+
         deadline = self._dispatcher.dispatch(now)
         self._endpoint.set_deadline(min(deadline, self.timers.run_expired(now)))
         self._update_counters()
+
+    def _avoid_closed_connections(self, now: float) -> None:
+        """Hold jobs back from workers that disconnected during a pause, where they would be lost.
+
+        If nothing dials the worker again, a job could wait for ever. So it is sent, and fails.
+        """
+        for worker in self._dispatcher.workers.values():
+            if not self._prober.has_unnoticed_loss(worker.node):
+                continue
+            # A call for a given node dials that node itself.
+            if self._node is not None or self._will_redial(worker.node):
+                self._dispatcher.back_off(worker, now, is_lost=False)
 
     def _on_job_end(self, job: PendingJob, was_waiting: bool) -> None:
         if self._on_wait is not None:

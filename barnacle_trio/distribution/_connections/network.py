@@ -19,7 +19,11 @@ Accept: TypeAlias = Callable[[trio.abc.Stream], Awaitable[None]]
 # Says whether the port mapper runs in this process, runs in another process, or is not used.
 PortMapperKind: TypeAlias = Literal["own", "other", "none"]
 
+# Linux's states of a socket that the peer has reset, and of one that it has closed.
+_TCP_CLOSE = 7
+_TCP_CLOSE_WAIT = 8
 # Byte offsets in Linux's `struct tcp_info`, and the number of bytes that covers these fields.
+_TCPI_STATE = 0
 _TCPI_RETRANSMITS = 2  # u8
 _TCPI_LAST_ACK_RECV = 56  # u32, in milliseconds
 _TCPI_BYTES_ACKED = 120  # u64
@@ -189,6 +193,12 @@ def retransmit_count(stream: trio.abc.Stream) -> int:
     """Return how often the oldest unacknowledged data was retransmitted, or 0 if unknown."""
     info = _tcp_info(stream)
     return info[_TCPI_RETRANSMITS] if info else 0
+
+
+def has_peer_closed(stream: trio.abc.Stream) -> bool:
+    """Return whether the peer has closed or reset the stream, or False if that is unknown."""
+    info = _tcp_info(stream)
+    return bool(info) and info[_TCPI_STATE] in (_TCP_CLOSE, _TCP_CLOSE_WAIT)
 
 
 def _tcp_info(stream: trio.abc.Stream) -> bytes:
