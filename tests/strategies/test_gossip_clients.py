@@ -19,6 +19,7 @@ MODES = {
     "multicast": {},
     "interface name": {"interface": "eth0"},
     "interface address": {"interface": "<host address>"},
+    "broadcast": {"broadcast": True},
     "broadcast on interface": {"broadcast": True, "interface": "eth0"},
     "ipv6": {"group": "ff15::7a"},
     "ipv6 on interface": {"group": "ff02::7a", "interface": "eth0"},
@@ -245,13 +246,28 @@ async def test_client_finds_worker_without_default_route(lan):
         lan["client"].configure("route delete default")
 
 
+@pytest.mark.slow
+async def test_client_finds_worker_after_interface_address_changes(lan):
+    host = lan["client"]
+    network = host.address.rpartition(".")[0]
+    async with expect_calls_before_and_after(lan, ["interface address"]):
+        host.configure("addr flush dev eth0", f"addr add {network}.100/24 dev eth0")
+
+
+@pytest.mark.slow
+async def test_client_finds_worker_after_ipv6_route_moves_to_tunnel(lan):
+    async with expect_calls_before_and_after(lan, ["ipv6"]):
+        add_tunnel(lan["client"])
+        lan["client"].configure("route add multicast ff15::/16 dev tun0 table local")
+
+
 @pytest.mark.parametrize(
     "scenario",
     [HEARTBEATS_AS_INTERVAL_ENDS, HEARTBEATS_NEAR_RATE_LIMIT],
     ids=["as an interval ends", "near the rate limit"],
 )
 async def test_no_heartbeat_is_lost_after_silence(lan, scenario):
-    async with run_on(lan["client"], LISTENER + scenario, "client", ["multicast"]) as listener:
+    async with run_on(lan["client"], LISTENER + scenario, "client", MODES) as listener:
         result = await listener.end(None)
 
-    assert result.out.splitlines() == ["multicast missed 0"], result.err
+    assert result.out.splitlines() == [f"{mode} missed 0" for mode in MODES], result.err
