@@ -188,7 +188,9 @@ class MergeCoordinator:
     # -- events -----------------------------------------------------------------------------------
 
     def peer_up(self, peer: NodeName, *, is_beam: bool) -> None:
-        """Handle a new connection to a peer that may be a member."""
+        """Handle a new connection to a peer that may be a member, unless that has been done."""
+        if peer in self._connected:
+            return
         self._connected[peer] = is_beam
 
         introduced_at = self._introduction_times.pop(peer, -math.inf)

@@ -140,6 +140,14 @@ class PartitionGuard:
         self.reconnect(self.declined_merges | beam_nodes)
         self.declined_merges.clear()
 
+        # Two isolated members have offered each other no merge, so make up for that now.
+        for connection in tuple(self._peers):
+            if connection.capabilities.runs_library and not connection.hidden:
+                peer = connection.peer.name
+                if peer in self._merges.absent():
+                    self._merges.forget(peer)  # It may have isolated itself since its introduction.
+                self._merges.peer_up(peer, is_beam=False)
+
     # -- messages from other members --------------------------------------------------------------
 
     def on_lost_connection(self, loss: LostConnection) -> None:
