@@ -131,4 +131,7 @@ def has_generated_repr(function: object) -> bool:
     if code and code.co_filename == getattr(inspect.getmodule(type(function)), "__file__", None):
         return False  # The author of the class has written it.
 
-    return is_record_instance(function) or isinstance(function, functools.partial)
+    # Standard classes such as `partial` and `SimpleNamespace` also list all that they hold.
+    owner = next(cls for cls in type(function).__mro__ if "__repr__" in vars(cls))
+    is_standard = owner is not object and owner.__module__ in sys.stdlib_module_names
+    return is_standard or is_record_instance(function)

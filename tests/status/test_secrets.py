@@ -4,6 +4,7 @@ import asyncio
 import logging
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import attrs
@@ -70,7 +71,10 @@ def with_token(function):
         key: str
         __call__ = function
 
-    classes = (Dataclass, Subclass, DataclassWithoutMatchArgs, Attrs, Model, Tuple)
+    class Namespace(SimpleNamespace):
+        __call__ = function
+
+    classes = (Dataclass, Subclass, DataclassWithoutMatchArgs, Attrs, Model, Tuple, Namespace)
     return [
         pytest.param(partial(function, TOKEN), function.__name__, id="partial"),
         pytest.param(Dataclass(TOKEN).__call__, function.__name__, id="method"),
@@ -257,6 +261,7 @@ class NotCallable:
     ("value", "fragment"),
     [
         (f"postgres:postgresql://ann:{TOKEN}@db/shop", "'postgres:postgresql://ann:...'"),
+        (f"postgresql://ann:12-{TOKEN * 8}@db/shop", "'postgresql://ann:...'"),
         (f"gossip:secret={TOKEN}", "'gossip:secret=...'"),
         ([partial(min, TOKEN)], "merge(*strategies)"),
         (NotCallable(TOKEN), "NotCallable"),
