@@ -23,6 +23,7 @@ MODES = {
     "broadcast on interface": {"broadcast": True, "interface": "eth0"},
     "ipv6": {"group": "ff15::7a"},
     "ipv6 on interface": {"group": "ff02::7a", "interface": "eth0"},
+    "sealed": {"wire": "sealed"},
 }
 """The options of `gossip` to test. A program can run several modes, each on a separate port."""
 
@@ -266,8 +267,9 @@ async def test_client_finds_worker_after_ipv6_route_moves_to_tunnel(lan):
     [HEARTBEATS_AS_INTERVAL_ENDS, HEARTBEATS_NEAR_RATE_LIMIT],
     ids=["as an interval ends", "near the rate limit"],
 )
-async def test_no_heartbeat_is_lost_after_silence(lan, scenario):
+async def test_each_heartbeat_counts_once_after_silence(lan, scenario):
     async with run_on(lan["client"], LISTENER + scenario, "client", MODES) as listener:
         result = await listener.end(None)
 
     assert result.out.splitlines() == [f"{mode} missed 0" for mode in MODES], result.err
+    assert "duplicate" not in result.err  # A sealed packet that is read twice looks like a replay.
