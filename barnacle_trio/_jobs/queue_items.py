@@ -87,6 +87,7 @@ class Turn:
     requests: list[JobRequest] = field(default_factory=list)
     granted_at: float | None = None
     started_at: float = 0.0
+    bytes_per_job: int = 0  # The mean size of its arguments.
     timer: int = 0  # First the timeout of its grants, then the limit on its duration.
     is_cut_short: bool = False  # Whether one of its jobs was cancelled.
     is_suspended: bool = False
