@@ -6,9 +6,12 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
+from numbers import Number
+from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
 from barnacle_trio._errors import ConfigurationError, printable
+from barnacle_trio._formatting import safe_repr
 
 # A class of records has at least one of these attributes.
 _RECORD_ATTRIBUTES = (
@@ -17,6 +20,8 @@ _RECORD_ATTRIBUTES = (
     "__repr_args__",  # pydantic
     "__match_args__",  # named tuples and msgspec
 )
+# The repr of these types shows no other object.
+_TYPES_WITH_SAFE_REPR = (FunctionType, BuiltinFunctionType, type, str, bytes, Number)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -118,6 +123,20 @@ def function_name(function: object) -> str:
     """Return a function's name for logs. Its `repr` could reveal secrets in bound arguments."""
     function = _unwrap_partial(function)
     return printable(str(getattr(function, "__qualname__", type(function).__qualname__)))
+
+
+def redacted_repr(value: object) -> str:
+    """Like `safe_repr`, for a value that was given as a function, a handler or a transport.
+
+    Bound arguments, fields and items are replaced with ``...``, because one of them may be a token.
+    """
+    if isinstance(value, functools.partial):
+        return f"partial({function_name(value)}, ...)"
+    if inspect.ismethod(value):
+        return function_name(value)
+    if value is None or isinstance(value, _TYPES_WITH_SAFE_REPR):
+        return safe_repr(value)
+    return f"{printable(type(value).__qualname__)}(...)"
 
 
 def is_record_instance(value: object) -> bool:

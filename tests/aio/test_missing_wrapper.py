@@ -141,3 +141,15 @@ async def test_remote_function_on_trio_names_the_option(function, batch):
     async with open_cluster(work.implement(function, batch=batch)) as (caller, _):
         with pytest.raises(RemoteError, match="--loop asyncio"):
             await caller.run(work, 1)
+
+
+def test_wrapper_at_import_says_where_to_call_it():
+    with pytest.raises(RuntimeError, match=r"call in_asyncio\(\) inside the asyncio loop"):
+        aio.in_asyncio(sleeps)
+
+
+@in_loop
+async def test_lambda_that_calls_the_wrapper_moves_to_the_loop():
+    async with open_memory_nodes(A) as (node,):
+        with node.expose({("m", "f"): lambda: aio.in_asyncio(asyncio.sleep)(0, 7)}):
+            assert await node.rpc(A, "m", "f") == 7
