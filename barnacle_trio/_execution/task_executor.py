@@ -7,6 +7,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
+from barnacle_trio._util.user_code import close_generator
 from .containment import call_contained
 from .executor import Encoder, Executor
 from .failure import Failure
@@ -60,7 +61,7 @@ async def copy_async_items(
     finally:
         closable = iterable if hasattr(iterable, "aclose") else iterator
         if hasattr(closable, "aclose"):
-            closing = closable.aclose()
+            closing = close_generator(closable)
             track_coroutine(closing)
             await closing  # noqa: ASYNC102 - clean-up is cancelled like any user code
 

@@ -13,6 +13,7 @@ from typing import Any, Self, TypeAlias
 import trio
 
 from barnacle_trio._util.background import open_background
+from barnacle_trio._util.user_code import close_generator, log_cleanup_error
 from barnacle_trio.etf import EncodeError
 from .job import Job, Result
 from .pending import PendingJob, RetryPolicy
@@ -104,6 +105,9 @@ class Feeder:
                 await self._submit_all(arguments)
             except Exception as error:
                 self.error = error
+                # The block is being left, so its reader may never get to this exception.
+                if trio.current_effective_deadline() == -math.inf:
+                    log_cleanup_error(f"the iterable of {self.method}", error)
 
             while self._pending:
                 await self._wait_for_change()
@@ -124,7 +128,7 @@ class Feeder:
         if isinstance(arguments, AsyncIterable):
             async with AsyncExitStack() as stack:
                 if isinstance(arguments, AsyncGenerator):
-                    stack.push_async_callback(arguments.aclose)
+                    stack.push_async_callback(close_generator, arguments)
                 async for argument in arguments:
                     if not self._submit(argument):
                         await self._pause()

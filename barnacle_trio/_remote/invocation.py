@@ -18,6 +18,7 @@ from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
 from barnacle_trio._util.sentry import fork_sentry_scope
+from barnacle_trio._util.user_code import close_generator
 from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from barnacle_trio.etf import Limits
 from .batches import Arguments, call_with_lists, split_results
@@ -388,7 +389,7 @@ def _async_stream_handler(invoker: Invoker) -> Handler:
                 pass
             finally:
                 if hasattr(items, "aclose"):
-                    await items.aclose()  # noqa: ASYNC102 - it is cancelled like any user code
+                    await close_generator(items)  # noqa: ASYNC102 - cancelled like any user code
             end_span(call.span)
 
     return stream

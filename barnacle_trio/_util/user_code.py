@@ -6,6 +6,7 @@ import logging
 import traceback
 from contextvars import ContextVar
 from types import TracebackType
+from typing import Any
 
 import trio
 
@@ -63,6 +64,19 @@ class log_cleanup_errors:
 def log_cleanup_error(what: str, error: BaseException) -> None:
     """Log an exception that no caller gets, because the caller was cancelled."""
     logger.warning("%s raised an exception during cancellation", what, exc_info=error)
+
+
+async def close_generator(generator: Any) -> None:
+    """Like ``generator.aclose()``, but also for a generator that has yielded inside a nursery.
+
+    A nursery or a task group wraps the `GeneratorExit` in a group, which ``aclose`` would raise.
+    """
+    try:
+        await generator.aclose()
+    except BaseExceptionGroup as group:
+        _exits, others = group.split(GeneratorExit)
+        if others is not None:
+            raise others from None
 
 
 def escape_traceback(record: logging.LogRecord) -> bool:

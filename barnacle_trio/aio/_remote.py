@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterable
 from typing import Any
 
+from barnacle_trio._util.user_code import close_generator
 from ._functions import in_asyncio
 
 
@@ -17,7 +18,7 @@ def iterated_on_asyncio(items: AsyncIterable[Any]) -> AsyncIterable[Any]:
                 yield item
         finally:
             if isinstance(items, AsyncGenerator):
-                await items.aclose()
+                await close_generator(items)
 
     adapted: AsyncIterable[Any] = in_asyncio(arguments)()
     return adapted
