@@ -115,7 +115,7 @@ def test_anyio(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("index", "plugin", "count"),
-    [(0, "trio", 1), (0, "asyncio", 1), (0, "anyio", 2), (1, "asyncio", 1)],
+    [(0, "trio", 1), (0, "asyncio", 1), (0, "anyio", 2), (1, "asyncio", 1), (2, "trio", 1)],
 )
 def test_documented_example(tmp_path, index, plugin, count):
     page = (ROOT / "docs/guides/testing.md").read_text(encoding="utf-8")
