@@ -2,8 +2,9 @@
 
 A submitter queues its jobs locally, and tells workers that it has jobs ready (a reservation).
 A worker with a free slot replies with permission to send jobs (a grant), and only then does the
-submitter send them. docs/internals/scheduling.md defines the terms and states the rules, and
-docs/internals/protocol.md describes the messages.
+submitter send them. docs/internals/scheduling.md defines the terms and explains the algorithms.
+docs/reference/functions.md states the rules for users, and docs/internals/protocol.md describes the
+messages.
 
 Each side has a core without I/O, which makes the decisions, and a process around it:
 

@@ -105,7 +105,7 @@ def _awaits_trial(world: World, call: Call, machine: Machine) -> bool:
 
 
 def _is_paused(world: World, call: Call, machine: Machine) -> bool:
-    """Return whether a rule for nested calls in docs/internals/scheduling.md keeps a slot free."""
+    """Return whether a rule for nested calls in docs/reference/functions.md keeps a slot free."""
     name = call.work.function
     if not machine.suspended[name]:
         return False
