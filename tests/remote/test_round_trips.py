@@ -1,15 +1,17 @@
 """How many messages and round trips calls take, in a network with a delay and in virtual time."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import repeat
+from itertools import count, repeat
 
 import pytest
 import trio
 
 from barnacle_trio import ProcessDown, remote
+from barnacle_trio._execution import executor, shared_tasks
+from barnacle_trio._jobs import bulk
 from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._node.node import runtime_of
-from tests.lab.calls.network import Network
+from tests.lab.calls.network import Network, Pipe
 from tests.remote.shop import CALLER, read, tokens
 
 ROUND_TRIP = 0.02
@@ -130,6 +132,38 @@ async def test_run_many_keeps_a_distant_worker_busy(autojump_clock, seconds, slo
     served = work.implement(work.implementation, max_concurrent=slots)
     async with open_distant(served) as (caller, _):
         assert await busy_fraction(caller, work, seconds, slots) > 0.95
+
+
+@pytest.mark.parametrize(
+    "length",
+    [
+        4000,
+        pytest.param(20_000, marks=pytest.mark.slow),
+        pytest.param(64_000, marks=pytest.mark.slow),
+    ],
+)
+async def test_quick_calls_with_large_arguments_use_every_slot(autojump_clock, monkeypatch, length):
+    # Otherwise, the length of a call would depend on the speed of the machine.
+    clock = count(step=1e-5).__next__
+    for module in (bulk, executor, shared_tasks):
+        monkeypatch.setattr(module, "perf_counter", clock)
+    monkeypatch.setattr(Pipe, "WINDOW", 8 << 20)  # The link is not the limit.
+
+    slots = 16
+    served = size.implement(size.implementation, max_concurrent=slots)
+    finished_at = []
+    async with (
+        open_distant(served) as (caller, _),
+        caller.run_many(size, repeat(bytes(length), 1000)) as done,
+    ):
+        async for job in done:
+            assert job.result == length
+            finished_at.append(trio.current_time())
+
+    # The worker needs the first calls to learn that the function is quick.
+    later = finished_at[300:]
+    round_trips = (later[-1] - later[0]) / ROUND_TRIP
+    assert round_trips <= len(later) / slots / 4
 
 
 async def test_calls_with_a_short_timeout_are_not_sent_ahead(autojump_clock):
