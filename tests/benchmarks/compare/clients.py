@@ -1,7 +1,8 @@
 """The measurements, for any library. A client runs in its own process, and obeys `race`.
 
 A subclass provides ``caller(function)``, which returns a callable of one argument. It may provide
-``many(function, arguments)`` and ``items(function, count)``, which iterate over orders.
+``many(function, arguments)`` and ``items(function, count)``, which iterate over orders, and
+``lengths(function, payloads)``, which returns the length of each payload.
 
 A measurement makes ``count`` operations, checks their results, and returns the seconds for one.
 """
@@ -11,10 +12,11 @@ import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
+from itertools import repeat
 from time import perf_counter
 
 from tests.benchmarks.compare.programs import reply
-from tests.benchmarks.compare.values import DISCOUNTED, ORDER, check, example, orders
+from tests.benchmarks.compare.values import DISCOUNTED, ORDER, PAYLOAD, check, example, orders
 from tests.benchmarks.compare.workloads import TASKS, THREADS
 from tests.benchmarks.tables import median
 
@@ -55,6 +57,11 @@ class BlockingClient:
     def in_bulk(self, function, count):
         started_at = perf_counter()
         assert sum(order.cents >= 0 for order in self.many(function, orders(count))) == count
+        return (perf_counter() - started_at) / count
+
+    def in_bulk_with_payloads(self, function, count):
+        started_at = perf_counter()
+        assert self.lengths(function, repeat(PAYLOAD, count)) == [len(PAYLOAD)] * count
         return (perf_counter() - started_at) / count
 
     def stream(self, function, count):
@@ -103,6 +110,11 @@ class AsyncClient:
     async def in_bulk(self, function, count):
         started_at = perf_counter()
         assert len(await self.many(function, orders(count))) == count
+        return (perf_counter() - started_at) / count
+
+    async def in_bulk_with_payloads(self, function, count):
+        started_at = perf_counter()
+        assert await self.lengths(function, repeat(PAYLOAD, count)) == [len(PAYLOAD)] * count
         return (perf_counter() - started_at) / count
 
     async def stream(self, function, count):

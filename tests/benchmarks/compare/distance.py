@@ -12,6 +12,7 @@ from barnacle_trio import Job, open_node
 from tests.benchmarks.compare.byte_worker import coroutine, items, plain, work
 from tests.benchmarks.compare.programs import COOKIE, read_reply, start
 from tests.benchmarks.compare.slow_link import FAR, NEAR, ROUND_TRIP_SECONDS, open_link
+from tests.benchmarks.compare.values import PAYLOAD
 from tests.benchmarks.tables import median, print_table
 
 WORKER = f"worker@{FAR}"
@@ -31,6 +32,9 @@ class Client:
 
     def work(self, durations):
         return self.node.run_many(work, durations)
+
+    def lengths(self, function, arguments):
+        return self.node.run_many(function, arguments)
 
     def items(self, count, size):
         return self.node.stream(items, count, size)
@@ -79,21 +83,35 @@ async def busy_percent(seconds, client):
     return 100 * await sum_per_second(block, busy_seconds, seconds)
 
 
+async def calls_per_second(function, seconds, client):
+    def count_call(result):
+        assert (result.result if isinstance(result, Job) else int(result)) == len(PAYLOAD)
+        return 1
+
+    return await sum_per_second(client.lengths(function, repeat(PAYLOAD)), count_call, seconds)
+
+
 async def megabytes_per_second(size, seconds, client):
     return await sum_per_second(client.items(ENDLESS, size), len, seconds) / 1e6
 
 
 def list_cases(seconds):
     """Return the title, the measurement and the goal of each row."""
+    kinds = [("def", plain), ("async def", coroutine)]
     calls = [
         (f"round trips, {kind}, {size:,} B", partial(call_round_trips, function, size), goal)
         for size, goal in [(10, "1"), (2000, "1"), (64_000, "1"), (100_000, "-")]
-        for kind, function in [("def", plain), ("async def", coroutine)]
+        for kind, function in kinds
+    ]
+    bulk_calls = [
+        (f"calls/s, run_many of 20 KB, {kind}", partial(calls_per_second, function, seconds), "-")
+        for kind, function in kinds
     ]
     return [
         *calls,
         ("round trips, a stream of one item", stream_round_trips, "-"),
         ("% busy, run_many of 5 ms calls", partial(busy_percent, seconds), "85"),
+        *bulk_calls,
         ("MB/s, a stream of 1 KB items", partial(megabytes_per_second, 1000, seconds), "-"),
         (
             "MB/s, a stream of 100 KB items",

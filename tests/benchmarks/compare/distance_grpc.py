@@ -18,6 +18,10 @@ def work(seconds):
     return b"%f" % (time.perf_counter() - started_at)
 
 
+def lengths(requests, _context):
+    return (b"%d" % len(data) for data in requests)
+
+
 def items(request, _context):
     count, size = map(int, request.split())
     return (bytes(size) for _ in range(count))
@@ -27,6 +31,7 @@ def server():
     handlers = {
         "one": grpc.unary_unary_rpc_method_handler(lambda data, _: b"%d" % len(data)),
         "work": grpc.stream_stream_rpc_method_handler(lambda requests, _: map(work, requests)),
+        "lengths": grpc.stream_stream_rpc_method_handler(lengths),
         "items": grpc.unary_stream_rpc_method_handler(items),
     }
     service = grpc.method_handlers_generic_handler("Far", handlers)
@@ -49,6 +54,9 @@ class Client:
     def work(self, durations):
         requests = (b"%f" % seconds for seconds in durations)
         return open_results(self.channel.stream_stream("/Far/work")(requests))
+
+    def lengths(self, _function, arguments):
+        return open_results(self.channel.stream_stream("/Far/lengths")(arguments))
 
     def items(self, count, size):
         return open_results(self.channel.unary_stream("/Far/items")(b"%d %d" % (count, size)))

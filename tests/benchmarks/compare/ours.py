@@ -39,6 +39,16 @@ def process(order: Order) -> Order:
 
 
 @remote
+def plain_length(data: bytes) -> int:
+    return len(data)
+
+
+@remote
+async def coroutine_length(data: bytes) -> int:
+    return len(data)
+
+
+@remote
 def rows(value: list[Row]) -> list[Row]:
     return value
 
@@ -65,7 +75,8 @@ async def coroutine_items(count: int) -> AsyncIterator[Order]:
 
 
 FUNCTIONS = {
-    function.__name__: function for function in (plain, coroutine, process, rows, models, array)
+    function.__name__: function
+    for function in (plain, coroutine, process, plain_length, coroutine_length, rows, models, array)
 }
 STREAMS = {"plain": plain_items, "coroutine": coroutine_items}
 
@@ -88,6 +99,10 @@ class AsyncioClient(AsyncClient):
     async def many(self, function, arguments):
         async with self.node.run_many(FUNCTIONS[function], arguments) as done:
             return [job.result.cents async for job in done]
+
+    async def lengths(self, function, payloads):
+        async with self.node.run_many(FUNCTIONS[function], payloads) as done:
+            return [job.result async for job in done]
 
     async def items(self, function, count):
         async with self.node.stream(STREAMS[function], count) as items:
@@ -115,6 +130,9 @@ class Client(BlockingClient):
         with self.client.run_many(FUNCTIONS[function], arguments) as done:
             for job in done:
                 yield job.result
+
+    def lengths(self, function, payloads):
+        return list(self.many(function, payloads))
 
     def items(self, function, count):
         with self.client.stream(STREAMS[function], count) as items:

@@ -22,6 +22,7 @@ OPTIONS = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_leng
 METHODS = {
     "one": ("unary_unary", OrderMessage),
     "many": ("stream_stream", OrderMessage),
+    "lengths": ("stream_stream", BlobMessage),
     "items": ("unary_stream", OrderMessage),
     "rows": ("unary_unary", RowsMessage),
     "array": ("unary_unary", BlobMessage),
@@ -95,6 +96,10 @@ def discount(order):
     return OrderMessage(customer=order.customer, cents=order.cents * 90 // 100)
 
 
+def length(message):
+    return BlobMessage(data=b"%d" % len(message.data))
+
+
 def orders(count):
     return (OrderMessage(customer="Ann", cents=cents) for cents in range(count))
 
@@ -113,6 +118,10 @@ class Client(BlockingClient):
 
     def many(self, _function, arguments):
         return self.stubs["many"](map(encode_order, arguments))
+
+    def lengths(self, _function, payloads):
+        requests = (BlobMessage(data=payload) for payload in payloads)
+        return [int(reply.data) for reply in self.stubs["lengths"](requests)]
 
     def items(self, _function, count):
         return self.stubs["items"](OrderMessage(cents=count))
@@ -137,6 +146,7 @@ def server():
     handlers = create_handlers(
         one=lambda order, _: discount(order),
         many=lambda requests, _: map(discount, requests),
+        lengths=lambda requests, _: map(length, requests),
         items=lambda request, _: orders(request.cents),
         rows=lambda message, _: encode_rows(decode_rows(message)),
         array=lambda message, _: encode_array(decode_array(message)),

@@ -20,7 +20,12 @@ from tests.benchmarks.tables import median, print_table
 
 FIRST_EPMD_PORT = 4480
 MAX_OPERATIONS = 100_000
-FUNCTION_LABELS = {"plain": "def", "coroutine": "async def"}
+FUNCTION_LABELS = {
+    "plain": "def",
+    "coroutine": "async def",
+    "plain_length": "def",
+    "coroutine_length": "async def",
+}
 
 
 class Player:

@@ -7,6 +7,7 @@ import numpy as np
 import pydantic
 
 RECORDS = 1000
+PAYLOAD = bytes(20_000)
 
 
 @dataclass

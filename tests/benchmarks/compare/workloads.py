@@ -156,6 +156,15 @@ WORKLOADS = [
         length=3,
     ),
     Workload(
+        "many",
+        "run_many with arguments of 20 KB",
+        "in_bulk_with_payloads",
+        ours=beside("gRPC"),
+        goal=None,
+        functions=("plain_length", "coroutine_length"),
+        length=3,
+    ),
+    Workload(
         "processes",
         "in_process, one call at a time",
         "one_by_one",
