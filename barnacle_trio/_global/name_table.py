@@ -101,7 +101,10 @@ class NameTable:
         return encode_list_of([b"h\3%b%b%b" % row[:_REGISTRAR] for row in self._rows.values()])
 
     def get_pid(self, name: Any) -> Pid | None:
-        row = self._rows.get(name_key(name))
+        return self.get_pid_by_key(name_key(name))
+
+    def get_pid_by_key(self, key: Key) -> Pid | None:
+        row = self._rows.get(key)
         return None if row is None else decode_bare(row[_PID])[0]
 
     def get_entry(self, name: Any) -> NameEntry | None:

@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -17,7 +18,7 @@ from barnacle_trio._events import DownReason
 from barnacle_trio._remote.statistics import FunctionStatistics
 from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
 from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
-from barnacle_trio._status.model import ANSWER_KINDS, BarnacleInfo
+from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, BarnacleInfo
 from barnacle_trio._util.containers import SlidingMax
 from barnacle_trio.distribution._connections.dial import Dialler, DialResult
 from barnacle_trio.distribution._processes.router import Processes
@@ -34,6 +35,14 @@ IDLE_TIMEOUT = 300.0
 FIRST_READ_TIMEOUT = 0.5
 # The limit on missing peers that get their own time series. Those missing longest are chosen.
 MAX_ABSENT_SERIES = 50
+
+# This metric is only reported while the node has singletons.
+SINGLETONS_GAUGE = Metric(
+    name="barnacle.singletons",
+    kind="gauge",
+    unit="{singleton}",
+    text="The singletons of this node, by state.",
+)
 
 
 class NodeMetrics:
@@ -65,6 +74,7 @@ class NodeMetrics:
             *self._peer_metrics(),
             *self._message_metrics(),
             *self._job_metrics(),
+            *self._singleton_metrics(),
             *function_metrics(self._functions),
             *self._barnacle_metrics(),
         )
@@ -155,6 +165,12 @@ class NodeMetrics:
 
         text = "Jobs that this node has run, by result."
         yield _counter("jobs.ended", "{job}", text, samples("result", "done", "failed"))
+
+    def _singleton_metrics(self) -> Iterator[Metric]:
+        info = self._view.get_singletons()
+        if info is not None:
+            samples = (Sample({"state": state}, getattr(info, state)) for state in SINGLETON_STATES)
+            yield replace(SINGLETONS_GAUGE, samples=tuple(samples))
 
     def _barnacle_metrics(self) -> Iterator[Metric]:
         overview = self._view.overview

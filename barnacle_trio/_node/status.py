@@ -32,6 +32,7 @@ from barnacle_trio._status.model import (
     NodeStatus,
     ProcessesInfo,
     ReadOnlyDict,
+    SingletonsInfo,
     StatusFinding,
     utc,
 )
@@ -74,6 +75,7 @@ class StatusCollector:
         running: RunningCalls,
         *,
         get_members: Callable[[], frozenset[NodeName]],
+        get_singletons: Callable[[], SingletonsInfo | None],
     ) -> None:
         self._identity = manager.identity
         self._hidden = manager.settings.hidden
@@ -84,6 +86,7 @@ class StatusCollector:
         self._running = running
         # Returns the connected nodes that share our global names.
         self._get_members = get_members
+        self.get_singletons = get_singletons
 
         self.overview = Overview(self._identity.name, connection=self._peers.get)
         self.started = self.overview.journal.now()
@@ -265,13 +268,22 @@ class StatusCollector:
             ),
             events=tuple([*overview.journal.entries][-events:] if events else ()),
             left_out=ReadOnlyDict(left_out),
+            singletons=self.get_singletons(),
         )
 
     def encoded(self, max_bytes: int) -> bytes:
-        """Return the status as JSON, dropping peers and events until it fits in ``max_bytes``."""
+        """Return the status as JSON, shortening its lists until it fits in ``max_bytes``."""
         max_peers = MAX_STATUS_PEERS
         while True:
-            data = json.dumps(self.status(events=max_peers, max_peers=max_peers).as_json()).encode()
+            status = self.status(events=max_peers, max_peers=max_peers).as_json()
+            data = json.dumps(status).encode()
+
+            # Singletons must not crowd out peers or events. Their counts stay complete.
+            singletons = status.get("singletons", {}).get("listed")
+            while len(data) > max_bytes and singletons:
+                del singletons[len(singletons) // 2 :]
+                data = json.dumps(status).encode()
+
             if len(data) <= max_bytes or not max_peers:
                 return data
             max_peers //= 2

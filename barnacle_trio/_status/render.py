@@ -6,6 +6,7 @@ This module does no I/O.
 
 from __future__ import annotations
 
+import operator
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime, tzinfo
@@ -14,9 +15,11 @@ from typing import Any, NamedTuple
 
 from barnacle_trio._formatting import one_line
 from .conditions import CONDITION_ORDER, CONNECTED, MISSING, format_duration
+from .model import MAX_LISTED_SINGLETONS, SINGLETON_STATES
 
 TITLE_WIDTH = 76  # characters before the time in the first line
 MAX_PEER_ROWS = 20  # unless all peers are requested
+MAX_SINGLETON_ROWS = 20  # likewise
 MAX_NAME_COLUMN_WIDTH = 40
 MAX_LINE_LENGTH = 1000
 
@@ -30,6 +33,8 @@ _LOSS_LABELS: dict[str | None, str] = {
     "closed_by_us": "disconnected by this program",
     "pruned": "disconnected because discovery no longer listed it",
 }
+_SINGLETON_LABELS = {"waiting": "waiting", "running": "running here", "standby": "standing by"}
+_JOB_LABELS = {"failed": "failed or cancelled"}
 
 
 class _StatusRow(NamedTuple):
@@ -40,6 +45,14 @@ class _StatusRow(NamedTuple):
     duration: str
     text: str
     command: str | None
+
+
+class _SingletonRow(NamedTuple):
+    """A row about one singleton. If ``state`` is None, it counts those that have no row."""
+
+    state: str | None
+    name: str
+    text: str
 
 
 def render_text(
@@ -74,6 +87,10 @@ def render_text(
 
     lines += _discovery_lines(status["barnacles"], warnings, zone)
     lines += _global_name_lines(status, zone)
+    max_singletons = MAX_LISTED_SINGLETONS if all_peers else MAX_SINGLETON_ROWS
+    lines += (
+        f"singleton {row.name}: {row.text}" for row in _singleton_rows(status, max_singletons)
+    )
     lines += _job_lines(status)
     return "".join(f"{one_line(line, MAX_LINE_LENGTH)}\n" for line in lines)
 
@@ -149,6 +166,9 @@ def _describe_problem(peer: dict[str, Any]) -> str:
         return one_line(error["text"].removeprefix(f"{peer['name']} "))
     if condition == "absent":
         return "not connected yet"
+    if condition == "gone" and peer["reason"] is None:  # Every connection ends with a reason.
+        is_listed = peer["state"] != "gone"  # A node that is leaving dials no listed peer either.
+        return "never connected" if is_listed else "never connected, and no longer listed"
 
     loss = _LOSS_LABELS.get(peer["reason"], "connection lost")
     others = peer["others"]
@@ -239,9 +259,39 @@ def _global_name_lines(status: dict[str, Any], zone: tzinfo | None) -> Iterator[
             return
 
 
+def _singleton_rows(status: dict[str, Any], limit: int) -> list[_SingletonRow]:
+    """Return a row for each of the first ``limit`` singletons, and one that counts the others."""
+    singletons = status.get("singletons")  # Older nodes, and nodes without singletons, lack it.
+    if singletons is None:
+        return []
+
+    # Rows beyond the limit are built too, so that a malformed one raises with any limit.
+    rows = [_singleton_row(item) for item in singletons["listed"][:MAX_LISTED_SINGLETONS]][:limit]
+
+    totals = Counter[str]({state: operator.index(singletons[state]) for state in SINGLETON_STATES})
+    omitted = totals - Counter(row.state for row in rows if row.state)
+    if omitted:
+        counts = (f"{count} {_SINGLETON_LABELS[state]}" for state, count in omitted.items())
+        name = f"{omitted.total()} {'more' if rows else 'in total'}"
+        rows.append(_SingletonRow(None, one_line(name), one_line(", ".join(counts))))
+    return rows
+
+
+def _singleton_row(singleton: dict[str, Any]) -> _SingletonRow:
+    state = one_line(singleton["state"])
+    text = _SINGLETON_LABELS.get(state, state)
+    if singleton["reason"] is not None:
+        text += f": {singleton['reason']}"
+    if singleton["owner"] is not None:
+        text += f"; the owner is {singleton['owner']}"
+    return _SingletonRow(state, one_line(singleton["name"]), one_line(text, MAX_LINE_LENGTH))
+
+
 def _job_lines(status: dict[str, Any]) -> Iterator[str]:
     for name, jobs in status["processes"].get("jobs", {}).items():
-        counts = [f"{count} {state}" for state, count in jobs.items() if count]
+        counts = [
+            f"{count} {_JOB_LABELS.get(state, state)}" for state, count in jobs.items() if count
+        ]
         yield f"jobs      {one_line(name)}: {', '.join(counts) or 'none'}"
 
 
@@ -296,6 +346,7 @@ def page_snapshot(status: dict[str, Any], rates: MessageRates) -> dict[str, Any]
     node = status["node"]
     uptime = node["up_s"]
     omitted = Counter(status.get("left_out", {}))
+    singletons = _singleton_rows(status, MAX_SINGLETON_ROWS)
     return {
         **{key: status[key] for key in ("at", "headline", "node", "barnacles")},
         "process": {
@@ -315,6 +366,7 @@ def page_snapshot(status: dict[str, Any], rates: MessageRates) -> dict[str, Any]
             "until": _unix_time(status["hour"]["until"]),
         },
         "counts": omitted + Counter(peer["condition"] for peer in status["peers"]),
+        **({"singletons": singletons} if singletons else {}),
     }
 
 

@@ -241,3 +241,15 @@ async def test_watch_redraws_on_terminal(node):
     assert result.code == 0
     assert result.out.count("\x1b[?25l") == result.out.count("\x1b[?25h") == 1  # the cursor is back
     assert "Traceback" not in result.out
+
+
+async def test_status_shows_a_waiting_singleton_without_failing():
+    async with open_node(unique("shop"), cookie=COOKIE) as node, trio.open_nursery() as nursery:
+        nursery.start_soon(node.run_singleton, "boss", trio.sleep_forever)
+        result = await barnacle("status", node.name)
+        assert result.code == 0
+        assert "\nsingleton boss: waiting: no visible BEAM node is connected" in result.out
+
+        status = json.loads(await output("status", node.name, "--json"))
+        assert status["singletons"] == node.status().as_json()["singletons"]
+        nursery.cancel_scope.cancel()

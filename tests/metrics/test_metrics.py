@@ -8,6 +8,7 @@ import threading
 import time
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import get_args
@@ -198,6 +199,32 @@ async def test_same_named_barnacles_are_summed(autojump_clock):
         assert rounds == one.status().refreshes + other.status().refreshes
 
 
+async def test_singletons_are_exported_only_while_there_are_some(autojump_clock, network):
+    async with network.open_node(HUB, member=True) as node:
+        registry = CollectorRegistry(auto_describe=True)
+        registry.register(metrics.PrometheusCollector(node))
+
+        def exported():
+            return metrics.prometheus_text(node), generate_latest(registry).decode()
+
+        assert "singleton" not in "".join(exported())
+        async with trio.open_nursery() as nursery:
+            for name, at_least in (("a", 1), ("b", 2), ("c", 2)):
+                run = partial(node.run_singleton, name, trio.sleep_forever, at_least=at_least)
+                nursery.start_soon(run)
+            await trio.sleep(6)
+
+            for series in map(parse_series, exported()):
+                assert {key: series[key] for key in series if "singleton" in key[0]} == {
+                    ("barnacle_singletons", frozenset({("state", state)})): count
+                    for state, count in (("waiting", 2), ("running", 1), ("standby", 0))
+                }
+            nursery.cancel_scope.cancel()
+
+        await trio.sleep(6)
+        assert "singleton" not in "".join(exported())
+
+
 # -- Reading metrics -------------------------------------------------------------------------------
 
 
@@ -347,8 +374,11 @@ def test_alert_rules_with_promtool():
 
 
 async def test_docs_list_all_metrics():
-    async with MemoryNetwork().open_node("a@memory") as node:
-        found = metrics.read_metrics(node)
+    async def read_in_singleton():
+        return metrics.read_metrics(node)
+
+    async with MemoryNetwork().open_node("a@memory", member=True) as node:
+        found = await node.run_singleton("reader", read_in_singleton)
         histograms = runtime_of(node).metrics.histograms
     row = re.compile(r"^\| `(barnacle_\w+)` \| (\w+).*\| `(\S+)` `(\S+)` \|$", re.MULTILINE)
     listed = row.findall((ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8"))

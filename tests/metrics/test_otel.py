@@ -64,6 +64,25 @@ async def test_gauge_goes_to_zero_before_it_disappears(autojump_clock, monkeypat
         assert [longest_wait(), longest_wait()] == [0, None]
 
 
+async def test_singleton_that_starts_later_is_exported(autojump_clock):
+    def waiting():
+        return telemetry.value("barnacle.singletons", {"state": "waiting"})
+
+    telemetry = Telemetry()
+    async with open_node() as node:
+        telemetry.observe(node)
+        assert "singleton" not in telemetry.readers[0].get_metrics_data().to_json()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.run_singleton, "boss", trio.sleep_forever)
+            await trio.sleep(6)
+            assert waiting() == 1
+            nursery.cancel_scope.cancel()
+
+        await trio.sleep(6)
+        assert waiting() == 0
+
+
 async def test_last_values_are_exported_after_close(autojump_clock, monkeypatch):
     telemetry = Telemetry()
     async with open_node() as node:

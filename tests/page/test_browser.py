@@ -140,6 +140,42 @@ def test_functions_and_their_problems(cluster):
     assert errors == []
 
 
+def test_singletons(cluster):
+    markup = "<i>y</i><img src=x onerror=alert(1)>" + "W" * 500
+    options = {"member": True, "singletons": [(markup, 3), ("reports", 1), ("reports", 1)]}
+    first = cluster.open(SHOP, barnacle_options=options)
+
+    errors = []
+    for width, theme in ((1600, "light"), (340, "dark")):
+        page = cluster.open_tab(
+            width=width, theme=theme, before_load=lambda page: page.on("pageerror", errors.append)
+        )
+        expect(page.locator("#singletons li")).to_contain_text(
+            [
+                f"{markup[:100]}...waiting: it needs 3 members",
+                "reportsrunning here",
+                f"reportsstanding by; the owner is {SHOP}",
+            ]
+        )
+        expect(page.locator("#singletons i, #singletons img")).to_have_count(0)
+        overflow = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+        assert page.evaluate(overflow) <= 0, width
+        assert page.evaluate(CONTRAST_SCRIPT)["failures"] == [], theme
+    assert errors == []
+
+    cluster.shop.command(f"drain {SHOP}")
+    expect(first.locator("#singletons")).to_be_hidden()
+
+
+def test_peer_that_was_never_connected_is_not_lost(cluster):
+    page = cluster.open(SHOP, CART, barnacle_options={"prune_after": 0.1})
+    expect(row(page, "cart")).to_contain_text("absent")
+    cluster.shop.command(f"forget {CART}")
+    expect(row(page, "cart")).to_contain_text("never connected, and no longer listed")
+    label = f"{CART} in this period: lost 0 times, now gone"
+    expect(row(page, "cart").locator(".timeline")).to_have_attribute("aria-label", label)
+
+
 def test_worker_without_peers_and_its_outage(cluster):
     page = cluster.open(SHOP, barnacle_options={"serves": ["embed"]})
     expect(page.locator("#headline")).to_have_text(

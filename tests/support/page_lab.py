@@ -173,6 +173,8 @@ async def main(
     chats=False,
     serves=(),
     calls=(),
+    member=False,
+    singletons=(),
     merge_error=None,
     **options,
 ):
@@ -182,6 +184,7 @@ async def main(
     ``page`` holds the arguments for the first node's page, and ``options`` those for the barnacles.
     Each node ``serves`` some `FUNCTIONS`, and has a task for each item of ``calls``, which holds
     the arguments of `keep_calling`. ``merge_error`` adds a source that fails: "timeout" or "bug".
+    Each node also runs ``singletons``, which are pairs of a name and ``at_least``.
     """
     strategy = Registry(everybody)
     if merge_error is not None:
@@ -191,7 +194,7 @@ async def main(
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         nodes = {}
         for name in names:
-            node = await stack.enter_async_context(open_node(name, **settings))
+            node = await stack.enter_async_context(open_node(name, member=member, **settings))
             nodes[name] = node
             if len(nodes) == 1 or all_discover:
                 await stack.enter_async_context(open_barnacle(strategy, node, **options))
@@ -201,6 +204,9 @@ async def main(
                 await nursery.start(node.serve, *(FUNCTIONS[function] for function in serves))
             for arguments in calls:
                 nursery.start_soon(keep_calling, node, *arguments)
+            for singleton, at_least in singletons:
+                run = partial(node.run_singleton, singleton, trio.sleep_forever, at_least=at_least)
+                nursery.start_soon(run)
         page_port = 0
         if page is not None:
             page_port = await nursery.start(partial(serve_page, nodes[names[0]], port=0, **page))

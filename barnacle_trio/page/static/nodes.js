@@ -168,8 +168,8 @@ function peerTimeline(name, changes, now, span) {
     }
   });
 
-  const isLoss = (condition) => !CONNECTED.has(condition) && condition !== "absent";
-  const losses = changes.filter(([time, condition]) => now - time < span && isLoss(condition)).length;
+  const isLoss = (i) => i > 0 && CONNECTED.has(changes[i - 1][1]) && !CONNECTED.has(changes[i][1]);
+  const losses = changes.filter(([time], i) => now - time < span && isLoss(i)).length;
   const current = changes.at(-1)?.[1] ?? "unknown";
   const label = `${name} in this period: lost ${losses === 1 ? "once" : `${losses} times`}, now ${current}`;
   return timeline("timeline", 18, label, ...shapes, ...outages);

@@ -9,6 +9,8 @@ import {
 } from "./nodes.js";
 
 const LEVEL_ICONS = {stopped: "left", cut_off: "away", mending: "away", alone: "left", whole: "up"};
+const SINGLETON_ICONS = new Map([["waiting", "away"], ["running", "up"], ["standby", "left"]]);
+const JOB_LABELS = {failed: "failed or cancelled"};
 const MAX_FINDINGS = 5; // The table shows the remaining peers.
 const INITIAL_EVENT_COUNT = 8;
 
@@ -182,7 +184,7 @@ function drawHeader(stale) {
   $("live").title = formatUtc(snapshot.now);
 }
 
-// -- The sidebar: discovery, this process and recent events
+// -- The sidebar: singletons, discovery, this process and recent events
 
 let showAllEvents = false;
 
@@ -200,6 +202,21 @@ function drawDefinitions(list, entries) {
     setText(element, String(value));
     element.classList.toggle("bad", Boolean(isBad));
   });
+}
+
+/** Create the item of one singleton. An item without a state counts the singletons that are not listed. */
+function singletonItem([state, name, text]) {
+  if (state === null) return html("li", "muted", html("span"), `${name}: ${text}`);
+  const content = html("div", "", html("div", "name", html("b", "", name)), html("div", "muted", text));
+  return html("li", "", icon(SINGLETON_ICONS.get(state)), content);
+}
+
+function drawSingletons() {
+  const {singletons = []} = snapshot;
+  $("singletons").hidden = !singletons.length;
+  if (needsRedraw($("singleton-rows"), JSON.stringify(singletons))) {
+    $("singleton-rows").replaceChildren(...singletons.map(singletonItem));
+  }
 }
 
 function describeLastSuccess(discovery) {
@@ -251,7 +268,7 @@ function drawProcess() {
   for (const [name, jobs] of Object.entries(process.jobs ?? {})) {
     if (snapshot.functions && /^remote(-stream)?:/.test(name)) continue; // The table of functions has it.
     const states = ["running", "waiting", "submitted", "done", "failed"].filter((state) => jobs[state]);
-    const counts = states.map((state) => `${formatNumber(jobs[state])} ${state}`);
+    const counts = states.map((state) => `${formatNumber(jobs[state])} ${JOB_LABELS[state] ?? state}`);
     entries.push([`Jobs: ${name}`, counts.join(", ") || "none"]);
   }
   if (process.dropped) entries.push(["Dropped messages", formatNumber(process.dropped), true]);
@@ -325,6 +342,7 @@ function draw() {
   $("nodes").hidden = !snapshot.peers.size;
   document.querySelector("aside").hidden = false;
   if (snapshot.peers.size) drawNodes(snapshot);
+  drawSingletons();
   drawDiscovery();
   drawProcess();
   drawEvents();
