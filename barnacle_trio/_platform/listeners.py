@@ -9,6 +9,7 @@ import struct
 import sys
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ LISTENERS_CAN_OVERLAP: Final = sys.platform != "linux"
 
 _SOCKET_TABLES = ("/proc/net/tcp", "/proc/net/tcp6") if sys.platform == "linux" else ()
 _TCP_LISTEN_STATE = "0A"
+MAX_SKIPPED_CONNECTIONS: Final = 10_000  # In each socket table, while searching for a listener.
 _WILDCARD_AND_LOOPBACK = {4: ("0.0.0.0", "127.0.0.1"), 6: ("::", "::1")}  # noqa: S104
 
 
@@ -57,25 +59,39 @@ def listens_beyond_loopback(port: int) -> bool:
 
     This is False if nothing listens on the port, as with a draining node.
     """
-    is_known = False
-    for table in _SOCKET_TABLES:
-        with suppress(OSError):
-            if not all(address.is_loopback for address in _listening_addresses(port, Path(table))):
-                return True
-            is_known = True
+    # Linux lists its listeners first, and very many connections may follow. gVisor mixes the two.
+    # So search among the connections only if the port's listener does not come before them.
+    for max_skipped in (0, MAX_SKIPPED_CONNECTIONS):
+        tables = []
+        for table in _SOCKET_TABLES:
+            with suppress(OSError):
+                tables.append(_listening_addresses(port, Path(table), max_skipped))
 
-    return not is_known and any(_is_bound_beyond_loopback(version, port) for version in (4, 6))
+        if not tables:
+            return any(_is_bound_beyond_loopback(version, port) for version in (4, 6))
+        if any(tables):
+            return not all(address.is_loopback for address in chain.from_iterable(tables))
+    return False
 
 
-def _listening_addresses(port: int, table: Path) -> list[IPv4Address | IPv6Address]:
-    """Return the addresses that listen on a port, according to one of Linux's socket tables."""
+def _listening_addresses(
+    port: int, table: Path, max_skipped: int
+) -> list[IPv4Address | IPv6Address]:
+    """Return the addresses that listen on a port, according to one of Linux's socket tables.
+
+    The search skips at most ``max_skipped`` connections, and ends at the next one.
+    """
     addresses = []
+    skipped = 0
     with table.open() as lines:
         next(lines, None)  # Skip the header.
         for line in lines:
             _number, local, _remote, state, *_rest = line.split()
             if state != _TCP_LISTEN_STATE:
-                break  # Listeners come first, and may be followed by very many connections.
+                skipped += 1
+                if skipped > max_skipped:
+                    break
+                continue
 
             hex_address, _, hex_port = local.partition(":")
             if int(hex_port, 16) == port:

@@ -76,6 +76,48 @@ def test_closed_listener_is_not_reachable(any_method):
             assert not sockets.has_listener(port, ())
 
 
+def socket_row(address, port, state):
+    [word] = struct.unpack("=I", socket.inet_aton(address))
+    return f"0: {word:08X}:{port:04X} 00000000:0000 {state}\n"
+
+
+CONNECTION_ROW = socket_row("192.0.2.7", 9100, "01")
+UNREADABLE_ROW = "a search that gets this far fails\n"
+
+
+@pytest.fixture
+def fake_tables(tmp_path, monkeypatch):
+    """Provide a function that replaces the system's socket tables with lists of rows."""
+
+    def replace(*tables):
+        files = [tmp_path / str(index) for index in range(len(tables))]
+        for file, rows in zip(files, tables, strict=True):
+            file.write_text("".join(["header\n", *rows]), encoding="ascii")
+        monkeypatch.setattr(listeners, "_SOCKET_TABLES", files)
+
+    return replace
+
+
+@pytest.mark.parametrize(("address", "is_reachable"), [(WILDCARD, True), (LOOPBACK, False)])
+def test_listener_among_connections_in_fake_table(fake_tables, address, is_reachable):
+    """The tables of gVisor are in no particular order."""
+    other_listener = socket_row(WILDCARD, 80, "0A")
+    fake_tables([other_listener, CONNECTION_ROW, socket_row(address, 9100, "0A")], [])
+    assert listeners.listens_beyond_loopback(9100) == is_reachable
+
+
+@pytest.mark.parametrize(("address", "is_reachable"), [(WILDCARD, True), (LOOPBACK, False)])
+def test_connections_after_listener_in_fake_table_are_not_read(fake_tables, address, is_reachable):
+    connections = [CONNECTION_ROW, UNREADABLE_ROW]
+    fake_tables(connections, [socket_row(address, 9100, "0A"), *connections])
+    assert listeners.listens_beyond_loopback(9100) == is_reachable
+
+
+def test_search_of_fake_table_is_bounded(fake_tables):
+    fake_tables([CONNECTION_ROW] * (listeners.MAX_SKIPPED_CONNECTIONS + 1) + [UNREADABLE_ROW])
+    assert not listeners.listens_beyond_loopback(9100)
+
+
 @pytest.mark.parametrize("first", [LOOPBACK, WILDCARD])
 @pytest.mark.parametrize("second", [LOOPBACK, WILDCARD])
 def test_listener_does_not_hide_another(first, second):
