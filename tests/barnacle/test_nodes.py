@@ -31,6 +31,17 @@ async def test_status_is_a_snapshot(autojump_clock):
         assert status.peers[A].state == "connected"
 
 
+async def test_peer_is_connecting_during_a_repeated_dial(autojump_clock):
+    async with open_world(A, dial_timeout=1000) as world:
+        world.transport.peer(A).on_connect = OSError("down")
+        await world.barnacle.refresh()
+        assert world.barnacle.status().peers[A].state == "backing_off"
+
+        world.transport.peer(A).on_connect = HANG
+        await trio.sleep(100)
+        assert world.barnacle.status().peers[A].state == "connecting"
+
+
 async def test_wait_for_nodes_held_for(autojump_clock):
     async with open_connected(A, B) as world, trio.open_nursery() as nursery:
 
