@@ -70,6 +70,7 @@ class StreamReader:
         # The function's exception with its traceback, if the server has sent that.
         self.failure: Failure | None = None
         self.has_output = False  # Whether the function has yielded, returned or raised.
+        self.is_remote_function = False  # Whether the items come from a ``@remote`` function.
 
         self._dest = dest
         self._limits = limits
@@ -221,20 +222,25 @@ class StreamReader:
                 raise self._final_exception(message)
 
     def _final_exception(self, message: Any) -> Exception:
-        server = f"the process of the stream, {safe_repr(self._dest)},"
         match message:
             case (_ref, Atom("done")):
                 self.has_output = True
                 return StopAsyncIteration()
             case (_ref, (Atom("error"), reason)) if reason in _INTERRUPTIONS and not self.failure:
-                return ProcessDown(reason, server)
+                return self._server_down(reason)
             case (_ref, (Atom(kind), reason)):
                 return remote_error(kind, reason, node=self.node, failure=self.failure)
             case Down(reason=Exception() as error):  # From `interrupt`.
                 return copy_exception(error)
             case Down(reason=reason):
-                return ProcessDown(reason, server)
+                return self._server_down(reason)
         return RemoteError("error", (Atom("bad_return_value"), message))
+
+    def _server_down(self, reason: Any) -> ProcessDown:
+        error = ProcessDown(reason, f"the process of the stream, {safe_repr(self._dest)},")
+        if self.is_remote_function:  # Its caller has never seen the server's pid.
+            error._subject = f"the worker at {self.node}"
+        return error
 
     def _gen_server_call(self, request: Any) -> Any:
         """Return a gen_server call whose reply goes to the mailbox."""

@@ -76,8 +76,8 @@ def serve(
       loop: the event loop that async functions are written for.
       max_concurrent: FUNCTION=N, how many calls of a function run at a time. Can be repeated.
       grace: seconds that running calls have to finish after SIGTERM or Ctrl-C.
-      page: HOST:PORT for the live page, /metrics and /ready. An address other than loopback
-        requires a token in BARNACLE_PAGE_TOKEN.
+      page: HOST:PORT for the live page, /metrics and /ready. HOST 0.0.0.0 means all IPv4 addresses,
+        and [::] adds IPv6. An address other than loopback requires a token in BARNACLE_PAGE_TOKEN.
     """
     # Importing may load a model for minutes, so the arguments are checked first.
     targets = [] if module is None else [module, *more_modules]

@@ -133,6 +133,7 @@ def parse_page_address(text: str) -> tuple[str, int]:
     host = "127.0.0.1" if host == "localhost" else host
     if not is_literal(host):
         raise ConfigurationError(
-            f"--page expects an IP address to listen on, such as 0.0.0.0, got {shorten(host)}"
+            "--page expects an IP address to listen on, such as 0.0.0.0, or [::] for IPv6, "
+            f"got {shorten(host)}"
         )
     return host, port

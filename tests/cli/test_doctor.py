@@ -349,7 +349,7 @@ async def test_node_behind_port_forward():
         step, _found, advice = await expect_failure(PEER, "--fixed-port", port)
 
     assert step == "handshake"
-    assert f'start it as {PEER}, with listen=("0.0.0.0", {port})' in advice
+    assert f'start it as {PEER}, with listen=("0.0.0.0", {port}), or "::" for IPv6' in advice
     assert "172.17.0.2" not in advice
 
 

@@ -214,7 +214,7 @@ async def test_import_error_shows_the_users_traceback(write_modules, tmp_path, l
         (["app", "--strategy", "nonsense"], "nonsense"),
         (["app", "--name", "no_host"], "no_host"),
         (["app", "--page", "4370"], "HOST:PORT"),
-        (["app", "--page", "example.org:80"], "an IP address"),
+        (["app", "--page", "example.org:80"], "such as 0.0.0.0, or [::] for IPv6"),
         # The module might have set the token.
         ([MODULE, "--page", "0.0.0.0:4370"], "set BARNACLE_PAGE_TOKEN"),
         ([MODULE, "--max-concurrent", "typo=2"], "which is not served"),

@@ -292,3 +292,9 @@ def test_empty_match_warns(caplog):
 
     local_epmd(match=[])
     assert "match is empty" in caplog.text
+
+
+async def test_host_name_in_listen_names_both_wildcards():
+    with pytest.raises(ConfigurationError, match=r"0\.0\.0\.0 for all IPv4 .* :: for all IPv6"):
+        async with open_node("a@::1", cookie=COOKIE, listen=("app.invalid", 0)):
+            pass

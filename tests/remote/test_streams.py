@@ -145,6 +145,17 @@ async def test_lost_connection_is_not_blamed_on_a_drain(autojump_clock):
             await anext(items)
 
 
+async def test_lost_stream_names_its_worker(autojump_clock):
+    async with open_cluster(endless) as (caller, worker), caller.stream(endless) as items:
+        await anext(items)
+        await worker.disconnect(caller.name)
+        with pytest.raises(ProcessDown, match=f"^the worker at {worker.name} is down") as caught:
+            await anext(items)
+
+    assert caught.value.reason == Atom("noconnection")
+    assert caught.value.process.startswith("the process of the stream, Pid(")
+
+
 @pytest.mark.parametrize("steps", [0, 4, 8, 12, 16, 20, 200])
 async def test_drain_leaves_waiting_streams_to_other_nodes(autojump_clock, steps):
     started = []

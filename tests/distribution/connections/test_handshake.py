@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import memory_stream_pair
 
-from barnacle_trio import CookieRejected, HandshakeRefused, open_node
+from barnacle_trio import CookieRejected, HandshakeRefused, NodeName, open_node
 from barnacle_trio._errors import NameTakenError, PeerUnreachable, RemoteProtocolError, WrongNode
 from barnacle_trio.distribution._connections import accept, handshake
 from barnacle_trio.distribution._connections.challenges import digest
@@ -414,3 +414,8 @@ def test_unknown_flags_are_dropped(word):
     challenge = challenge_in(acceptor.accept(COOKIE))
     result = handshake_result(acceptor.receive(reply_message(1, digest(COOKIE, challenge))))
     assert (result.agreed, result.peer.flags) == (OUR_FLAGS | Flag.PUBLISHED, word | FLAGS)
+
+
+def test_advice_for_a_port_forward_covers_ipv6():
+    error = WrongNode(NodeName("bob@::1"), NodeName("bob@fd00::7"))
+    assert 'listen=("0.0.0.0", PORT), or "::" for IPv6' in str(error)
