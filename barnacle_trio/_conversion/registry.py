@@ -198,7 +198,10 @@ def _refuse(annotation: Any, _resolver: Resolver) -> NoReturn:
     elif get_args(annotation) or not isinstance(annotation, type):
         advice = "use a concrete type, such as a list, a dict or a dataclass"
     else:
-        advice = "use a supported type, such as a dataclass, or call register_conversion()"
+        advice = (
+            "use a supported type, such as a dataclass with annotated fields, or call "
+            "register_conversion()"
+        )
     raise ConfigurationError(f"{name_of(annotation)} is not a supported annotation: {advice}")
 
 

@@ -96,7 +96,7 @@ def test_unsupported_field_is_named_before_any_value_has_it():
     wave = make_dataclass("Wave", [("samples", list[complex])])
     assert annotation_error(wave | None) == (
         "Wave.samples: complex is not a supported annotation: use a supported type, such as a "
-        "dataclass, or call register_conversion()"
+        "dataclass with annotated fields, or call register_conversion()"
     )
 
 
