@@ -227,6 +227,12 @@ def test_usage_error_is_cut_only_at_a_secret(cli, arguments, fragment):
     assert SECRET not in result.out + result.err
 
 
+@pytest.mark.parametrize("value", ["4", "etc.", r"a+\1="])
+def test_hidden_value_ends_with_three_dots(cli, value):
+    result = cli("serve", "shop", f"--max-concurent={value}")
+    assert_fails(result, 2, "--max-concurent=... Did you mean")
+
+
 # -- the program ----------------------------------------------------------------------------------
 
 
