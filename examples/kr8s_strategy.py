@@ -41,7 +41,8 @@ class Pods:
                         names.append(f"{self._basename}@{pod['status']['podIP']}")
         except API_ERRORS as error:
             # Raise instead of returning [], so that an outage disconnects no node.
-            raise DiscoveryError(f"Kubernetes: {error}") from error
+            # Leave out the error's text: it could contain a secret, and other nodes can read it.
+            raise DiscoveryError(f"Kubernetes failed: {type(error).__name__}") from None
         return names
 
     async def serve(
