@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, get_args, overload
 
 from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._util.callables import redacted_repr
 from .base import Conversion, Style
 from .budget import NO_LIMITS, within_limits
 from .defaults import DefaultsToNone
@@ -173,5 +174,7 @@ def register_conversion(
     if not isinstance(cls, type):
         raise ConfigurationError(f"cls must be a class, got {cls!r}")
     if not all(map(callable, (dump, load))):
-        raise ConfigurationError(f"dump and load must be functions, got {dump!r} and {load!r}")
+        raise ConfigurationError(
+            f"dump and load must be functions, got {redacted_repr(dump)} and {redacted_repr(load)}"
+        )
     register(CustomType(cls, sent_as, dump, load))

@@ -13,9 +13,8 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import trio
 
 from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr
 from barnacle_trio._platform.processes import usable_cores
-from barnacle_trio._util.callables import function_name, signature_of
+from barnacle_trio._util.callables import function_name, redacted_repr, signature_of
 from barnacle_trio._util.user_code import Contained
 from . import worker_main
 from .containment import call_contained
@@ -48,7 +47,7 @@ class InProcess(Generic[P, Result]):
             self.__signature__ = signature_of(function)
 
     def __repr__(self) -> str:
-        return f"in_process({self.function!r})"
+        return f"in_process({function_name(self.function)})"
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         """Pickle the wrapped function, so that a worker process calls it directly."""
@@ -97,7 +96,7 @@ def in_process(function: Callable[P, Result]) -> InProcess[P, Result]:
     """
     if inspect.iscoroutinefunction(function) or not callable(function):
         raise ConfigurationError(
-            f"in_process() expects a function that is not async, got {safe_repr(function)}"
+            f"in_process() expects a function that is not async, got {redacted_repr(function)}"
         )
 
     try:
@@ -111,7 +110,8 @@ def in_process(function: Callable[P, Result]) -> InProcess[P, Result]:
     if problem is not None:
         raise ConfigurationError(
             "in_process() expects a function that another process can import, but "
-            f"{safe_repr(function)} {problem}: define it with `def` at the top level of a module"
+            f"{redacted_repr(function)} {problem}: define it with `def` at the top level of "
+            "a module"
         )
     return InProcess(function)
 

@@ -19,7 +19,7 @@ from barnacle_trio._errors import ConfigurationError, printable
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._jobs.pending import RetryPolicy
 from barnacle_trio._names import NodeName
-from barnacle_trio._util.callables import function_name, signature_of
+from barnacle_trio._util.callables import function_name, redacted_repr, signature_of
 from barnacle_trio._util.validation import check_choice, check_count, check_seconds
 from .batches import call_as_batch, check_batchable, warn_of_scalar_parameters
 from .declaration import Declaration, declare
@@ -297,7 +297,8 @@ def _check_implementation(
     """
     if not callable(implementation):
         raise ConfigurationError(
-            f"{definition.label}.implement() expects a function, got {safe_repr(implementation)}"
+            f"{definition.label}.implement() expects a function, "
+            f"got {redacted_repr(implementation)}"
         )
 
     declared = signature_of(definition.function).parameters.values()
@@ -326,7 +327,8 @@ def definition_of(function: object, method: str) -> Definition:
     if hidden := hidden_definition(function):
         raise ConfigurationError(f"{method}() cannot be used, because {wrong_order(hidden)}")
     raise ConfigurationError(
-        f"{method}() expects a function that is decorated with @remote, got {safe_repr(function)}"
+        f"{method}() expects a function that is decorated with @remote, "
+        f"got {redacted_repr(function)}"
     )
 
 
@@ -465,14 +467,14 @@ def _exception_classes(raises: Any) -> tuple[type[Exception], ...]:
 def _check_function(function: Any) -> None:
     if not (inspect.isfunction(function) or inspect.ismethod(function) or _wraps(function)):
         raise ConfigurationError(
-            f"@remote expects a function, got {safe_repr(function)}. Options are keyword "
+            f"@remote expects a function, got {redacted_repr(function)}. Options are keyword "
             "arguments, as in @remote(name=...). To serve another kind of callable, declare a "
             "function and use its method implement()"
         )
 
     if next(iter(signature_of(function).parameters), None) == "self":
         raise ConfigurationError(
-            f"@remote cannot decorate the method {safe_repr(function)}: declare a function "
+            f"@remote cannot decorate the method {redacted_repr(function)}: declare a function "
             "without `self`, and serve function.implement(instance.method)"
         )
 

@@ -21,8 +21,8 @@ from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.item_buffer import ItemBuffer
 from barnacle_trio._execution.process_executor import InProcess
 from barnacle_trio._execution.shared_tasks import SharedTasks, start_eagerly
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._util.callables import callable_problem
+from barnacle_trio._formatting import shorten
+from barnacle_trio._util.callables import callable_problem, redacted_repr
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.task_context import detach_decimal_context
 from barnacle_trio.distribution._processes.inbox import Down
@@ -403,5 +403,6 @@ def check_stream_function(function: Callable[..., Any]) -> None:
 
     if problem is not None:
         raise ConfigurationError(
-            f"serve_stream() expects a function that yields, but {safe_repr(function)} {problem}"
+            "serve_stream() expects a function that yields, "
+            f"but {redacted_repr(function)} {problem}"
         )

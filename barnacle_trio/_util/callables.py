@@ -134,7 +134,9 @@ def redacted_repr(value: object) -> str:
         return f"partial({function_name(value)}, ...)"
     if inspect.ismethod(value):
         return function_name(value)
-    if value is None or isinstance(value, _TYPES_WITH_SAFE_REPR):
+
+    has_default_repr = type(value).__repr__ is object.__repr__
+    if value is None or has_default_repr or isinstance(value, _TYPES_WITH_SAFE_REPR):
         return safe_repr(value)
     return f"{printable(type(value).__qualname__)}(...)"
 

@@ -9,8 +9,9 @@ from fnmatch import fnmatchcase
 from functools import lru_cache
 
 from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr, shorten
+from barnacle_trio._formatting import shorten
 from barnacle_trio._names import PRINTABLE, Match, NodeName
+from barnacle_trio._util.callables import redacted_repr
 from .callables import as_bool, check_predicate, function_name
 
 logger = logging.getLogger("barnacle_trio.strategies")
@@ -33,7 +34,8 @@ def matcher(
         return _glob_matcher(match)
     if not isinstance(match, Iterable):
         raise ConfigurationError(
-            f"{argument} must be a glob, a predicate or an iterable of them, got {safe_repr(match)}"
+            f"{argument} must be a glob, a predicate or an iterable of them, "
+            f"got {redacted_repr(match)}"
         )
 
     predicates = [matcher(item, argument) for item in match]

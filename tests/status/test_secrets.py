@@ -1,4 +1,4 @@
-"""A token that is bound to a user's strategy or predicate is not shown anywhere."""
+"""A token that is bound to a user's strategy, function or transport is not shown anywhere."""
 
 import asyncio
 import logging
@@ -14,23 +14,30 @@ import trio
 
 from barnacle_trio import (
     Atom,
+    ChildSpec,
     ConfigurationError,
+    TlsOptions,
     aio,
     barnacle_child,
     blocking,
+    custom_transport,
     epmd,
     erlang_hosts,
     fallback,
     fly,
     gossip,
+    in_process,
     local_epmd,
     merge,
     only,
     open_barnacle,
     open_client_node,
     postgres,
+    register_conversion,
     remember,
+    remote,
     rename,
+    supervise,
 )
 from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
 from barnacle_trio.testing import MemoryNetwork
@@ -271,3 +278,143 @@ def test_invalid_strategy(function, value, fragment):
     with pytest.raises(ConfigurationError) as caught:
         function(value)
     assert_shows_only(fragment, str(caught.value))
+
+
+# -- other functions, handlers and transports ------------------------------------------------------
+
+
+@pytest.mark.parametrize(("check_name", "label"), with_token(is_b))
+def test_repr_of_tls_options(check_name, label):
+    options = TlsOptions("node.pem", ca="ca.pem", check_name=check_name, password=TOKEN)
+    assert_shows_only(f"check_name={label}, ", repr(options))
+    assert repr(options).startswith("TlsOptions(cert='node.pem', key=None, ca='ca.pem', ")
+
+
+def test_repr_of_in_process():
+    assert repr(in_process(partial(is_b, TOKEN))) == "in_process(is_b)"
+
+
+def test_repr_of_custom_transport():
+    @dataclass
+    class Broker:
+        key: str
+        name = A
+        connect = disconnect = list_nodes = empty_inventory
+
+    assert_shows_only("Broker", repr(custom_transport(Broker(TOKEN))))
+
+
+async def items(_holder, _argument):
+    yield 1
+
+
+def needs_keyword(_holder, *, keyword):
+    return keyword
+
+
+def takes_nothing(_holder):
+    return None
+
+
+@dataclass
+class Handler:
+    key: str
+    call = is_b
+    started = takes_nothing
+
+    def method(self, *, keyword):
+        return keyword
+
+
+async def expose(node, functions):
+    with node.expose(functions):
+        await trio.lowlevel.checkpoint()
+
+
+async def use_as_transport(_node, transport):
+    async with open_barnacle(epmd([]), transport):
+        await trio.lowlevel.checkpoint()
+
+
+async def use_as_listener(node, listener):
+    async with open_barnacle(epmd([]), node, listener=listener):
+        await trio.lowlevel.checkpoint()
+
+
+# Each row has a mistaken use of a value, that value, and the part of it that the error shows.
+MISTAKES = {
+    "serve": (lambda node, value: node.serve(value), partial(is_b, TOKEN), "partial(is_b, ...)"),
+    "serve_stream": (
+        lambda node, value: node.serve_stream("s", value),
+        partial(empty_inventory, TOKEN),
+        "empty_inventory",
+    ),
+    "handler function": (
+        lambda node, value: node.serve_process("p", value),
+        partial(takes_nothing, TOKEN),
+        "takes_nothing",
+    ),
+    "handler generator": (
+        lambda node, value: node.serve_process("p", value),
+        partial(items, TOKEN),
+        "items",
+    ),
+    "handler object": (
+        lambda node, value: node.serve_process("p", value),
+        Handler(TOKEN),
+        "Handler",
+    ),
+    "expose without mapping": (expose, partial(is_b, TOKEN), "is_b"),
+    "expose generator": (expose, {("m", "f"): partial(items, TOKEN)}, "items"),
+    "expose keyword": (expose, {("m", "f"): partial(needs_keyword, TOKEN)}, "needs_keyword"),
+    "expose method": (expose, {("m", "f"): Handler(TOKEN).method}, "Handler.method"),
+    "transport": (use_as_transport, NotCallable(TOKEN), "NotCallable"),
+    "listener": (use_as_listener, partial(is_b, TOKEN), "is_b"),
+    "child": (lambda _node, value: supervise(value), partial(items, TOKEN), "items"),
+    "run of child": (lambda _node, value: ChildSpec("c", value), NotCallable(TOKEN), "NotCallable"),
+    "remote": (lambda _node, value: remote(value), partial(is_b, TOKEN), "is_b"),
+    "implement": (lambda _node, value: double.implement(value), NotCallable(TOKEN), "NotCallable"),
+    "async in process": (
+        lambda _node, value: in_process(value),
+        partial(empty_inventory, TOKEN),
+        "empty_inventory",
+    ),
+    "lambda in process": (
+        lambda _node, value: in_process(value),
+        partial(lambda _holder: None, TOKEN),
+        "<lambda>",
+    ),
+    "conversion": (
+        lambda _node, value: register_conversion(Handler, str, dump=value, load=None),
+        partial(is_b, TOKEN),
+        "is_b",
+    ),
+    "custom_transport": (
+        lambda node, value: custom_transport(node, connect=value),
+        NotCallable(TOKEN),
+        "NotCallable",
+    ),
+    "check_name": (
+        lambda _node, value: TlsOptions("node.pem", verify=False, check_name=value),
+        [partial(is_b, TOKEN)],
+        "list",
+    ),
+    "match": (lambda _node, value: only(epmd([]), value), NotCallable(TOKEN), "NotCallable"),
+    "rename": (lambda _node, value: rename(epmd([]), value), NotCallable(TOKEN), "NotCallable"),
+}
+
+
+@pytest.mark.parametrize(("use", "value", "label"), MISTAKES.values(), ids=MISTAKES)
+async def test_refused_value(single_node, use, value, label):
+    with pytest.raises(ConfigurationError) as caught:
+        await use(single_node, value)
+    assert_shows_only(label, str(caught.value))
+
+
+def test_object_refused_by_in_asyncio():
+    async def main():
+        aio.in_asyncio(NotCallable(TOKEN))
+
+    with pytest.raises(TypeError) as caught:
+        asyncio.run(main())
+    assert_shows_only("NotCallable", str(caught.value))

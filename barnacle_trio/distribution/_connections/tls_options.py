@@ -11,14 +11,14 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
-from barnacle_trio._util.callables import check_predicate
+from barnacle_trio._util.callables import check_predicate, function_name, redacted_repr
 from barnacle_trio._util.erlang_escapes import unescape
 from barnacle_trio._util.text_files import encoding_problem
 from barnacle_trio._util.validation import check_choice, wrap_file_errors
@@ -102,10 +102,21 @@ class TlsOptions:
             raise ConfigurationError("client_key= needs client_cert=")
         if self.check_name not in ("host", "any") and not callable(self.check_name):
             raise ConfigurationError(
-                f"check_name must be 'host', 'any' or a function, got {self.check_name!r}"
+                "check_name must be 'host', 'any' or a function, "
+                f"got {redacted_repr(self.check_name)}"
             )
         check_predicate("check_name", self.check_name)
         check_choice("minimum_version", self.minimum_version, ("1.2", "1.3"))
+
+    def __repr__(self) -> str:
+        # Unlike the generated repr, this leaves out what is bound to ``check_name``.
+        shown = {
+            option.name: repr(getattr(self, option.name)) for option in fields(self) if option.repr
+        }
+        if callable(self.check_name):
+            shown["check_name"] = function_name(self.check_name)
+        arguments = ", ".join(f"{name}={text}" for name, text in shown.items())
+        return f"{type(self).__qualname__}({arguments})"
 
 
 def check_not_content(name: str, path: FilePath | None) -> None:
