@@ -17,8 +17,8 @@ from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_executor import ThreadExecutor
 from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT, DedicatedThread
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._util.callables import callable_problem
+from barnacle_trio._formatting import shorten
+from barnacle_trio._util.callables import callable_problem, redacted_repr
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.task_context import is_serving_peer
 from barnacle_trio._util.validation import check_count
@@ -98,7 +98,7 @@ def worker_options(
     problem = callable_problem(function)
     if problem is not None:
         raise ConfigurationError(
-            f"serve_jobs needs a function, but {safe_repr(function)} {problem}"
+            f"serve_jobs needs a function, but {redacted_repr(function)} {problem}"
         )
     check_count("at_once", at_once)
     check_count("batch", batch)

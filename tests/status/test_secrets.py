@@ -344,6 +344,11 @@ async def use_as_listener(node, listener):
 # Each row has a mistaken use of a value, that value, and the part of it that the error shows.
 MISTAKES = {
     "serve": (lambda node, value: node.serve(value), partial(is_b, TOKEN), "partial(is_b, ...)"),
+    "serve_jobs": (
+        lambda node, value: node.serve_jobs("j", value),
+        partial(items, TOKEN),
+        "items",
+    ),
     "serve_stream": (
         lambda node, value: node.serve_stream("s", value),
         partial(empty_inventory, TOKEN),
