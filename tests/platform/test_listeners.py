@@ -82,7 +82,7 @@ def socket_row(address, port, state):
 
 
 CONNECTION_ROW = socket_row("192.0.2.7", 9100, "01")
-UNREADABLE_ROW = "a search that gets this far fails\n"
+UNREADABLE_ROW = "unreadable\n"  # A search that gets this far fails.
 
 
 @pytest.fixture
