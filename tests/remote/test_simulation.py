@@ -10,7 +10,12 @@ pytestmark = pytest.mark.real_time
 
 # The seeds that have failed since the planner last changed. A change gives them other plans, so
 # each fault of the product also has a direct test.
-FAILED_SEEDS = (11,)
+FAILED_SEEDS = (
+    11,
+    9125998,  # A drain waits for a call that calls back to the draining worker.
+    18000382,  # A caller has drained, so its waiting call finds only its own, unfitting worker.
+    29781291,  # Large arguments, at a round trip that is longer than `GRANT_TIMEOUT`.
+)
 
 
 def violations(reports):

@@ -12,10 +12,12 @@ import trio
 
 from barnacle_trio._jobs.avoidance import WAIT_BEFORE_TRIAL
 from barnacle_trio._jobs.backpressure import MIN_WAITING_CALLS
+from barnacle_trio._jobs.scheduler import GRANT_TIMEOUT
 from barnacle_trio._jobs.worker import JobWorker
 from barnacle_trio._node.node import runtime_of
 from tests.lab.calls.ledger import Call
 from tests.lab.calls.machine import Machine
+from tests.lab.calls.network import Pipe
 from tests.lab.calls.plan import TICK, Work
 
 if TYPE_CHECKING:
@@ -35,9 +37,8 @@ async def watch_idle_workers(world: World) -> None:
     while True:
         await trio.sleep(max(TICK, plan.max_idle / 8))
         is_healthy = not ledger.faults_since(ledger.now) - {"drain"}
-        # If a worker was full between two samples, none of its slots has stayed idle.
         idle = [
-            (call, machine, machine.times_full[call.work.function])
+            (call, machine, _progress(world, call, machine))
             for call in ledger.open_calls.values()
             if is_healthy and _is_waiting(world, call)
             for machine in world.machines.values()
@@ -45,10 +46,23 @@ async def watch_idle_workers(world: World) -> None:
             and not (_is_paused(world, call, machine) or _may_be_avoided(world, call, machine))
         ]
         idle_since = {key: idle_since.get(key, ledger.now) for key in idle}
-        for (call, machine, _times_full), since in idle_since.items():
+        for (call, machine, _count), since in idle_since.items():
             if ledger.now - since > max_idle:
                 ledger.violate("idle_worker", f"{call} waits, but {machine} has a free slot")
                 return
+
+
+def _progress(world: World, call: Call, machine: Machine) -> int:
+    """Return a count that grows whenever a worker shows that none of its slots has stayed idle."""
+    name = call.work.function
+    times_full = machine.times_full[name]
+    if call.caller is machine or 2 * world.plan.latency <= GRANT_TIMEOUT:
+        return times_full
+
+    # At this distance every grant is overdue, and the caller gets no more until it has answered
+    # them all. So while it sends large arguments, the worker is busy without ever being full.
+    starts = machine.starts[call.caller, name]
+    return times_full + sum(other.work.size > Pipe.WINDOW for _at, other, _fails in starts)
 
 
 def _is_waiting(world: World, call: Call) -> bool:

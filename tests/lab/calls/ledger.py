@@ -27,7 +27,7 @@ class Call:
     action: str
     work: Work
     caller: Machine
-    is_nested: bool
+    parent: Call | None  # The call whose function has made this one.
     submitted_at: float
     values: dict  # The `Version.meaning` of its arguments.
     # The workers that could take it when it was submitted, each with its `Machine.serving_since`.
@@ -37,6 +37,16 @@ class Call:
     runs: list[Machine] = field(default_factory=list)
     running: int = 0
     has_met_broken_worker: bool = False
+    outlasts_grace: bool = False  # See `callbacks.py`.
+
+    @property
+    def is_nested(self) -> bool:
+        return self.parent is not None
+
+    @property
+    def is_abandoned_by_drain(self) -> bool:
+        """Whether the caller is leaving. Its drain waits only for the results of nested calls."""
+        return self.caller.is_leaving and not self.is_nested
 
     def __str__(self) -> str:
         return f"call {self.number} ({self.action} {self.work.function} from {self.caller})"
@@ -91,8 +101,8 @@ class Ledger:
             self.violate("wrong_binding", f"{call} sent {call.values}, but {machine} got {values}")
         if len(call.runs) > call.work.retries + 1:
             self.violate("too_many_runs", f"{call} ran {len(call.runs)} times")
-        has_left = call.caller.is_leaving and not call.is_nested  # Its drain waits for no results.
-        may_be_lost = has_left or self.faults_since(call.submitted_at) - {"drain"}
+        is_cut_off = call.is_abandoned_by_drain or call.outlasts_grace
+        may_be_lost = is_cut_off or self.faults_since(call.submitted_at) - {"drain"}
         if len(call.runs) > 1 and not may_be_lost:
             self.violate("needless_retry", f"{call} ran again although no worker was lost")
         if call.work.node not in (None, machine.name):
@@ -175,6 +185,8 @@ class Ledger:
             return  # The fitting workers may have been disconnected for a moment.
 
         for worker, since in call.fitting.items():
+            if call.is_abandoned_by_drain and not worker.is_connected_to(call.caller):
+                continue  # The caller has left the cluster, so the call was lost anyway.
             if worker.serving_since == since and not worker.is_leaving:
                 self.violate("failed_beside_fitting_worker", f"{call}, beside {worker}: {error}")
 
@@ -182,8 +194,10 @@ class Ledger:
         text = f"{call}, retries={call.work.retries}: {error}"
         if not faults:
             self.violate("loss_without_fault", text)
-        elif call.work.node or (call.caller.is_leaving and not call.is_nested):
+        elif call.work.node or call.is_abandoned_by_drain:
             pass  # The chosen node is away, or the caller's own node has drained.
+        elif call.outlasts_grace:
+            pass  # It waited for a callback until the grace period ended.
         elif faults == {"drain"}:
             self.violate("lost_by_drain", text)
         elif faults == {"stop_serving"} and not call.runs:

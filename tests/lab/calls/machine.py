@@ -205,13 +205,13 @@ class Machine:
     async def make_nested_calls(self, call: Call) -> None:
         for action, work in call.work.nested:
             if action == "stream":  # Reading a stream keeps the slot.
-                await self.submit(action, work, is_nested=True)
+                await self.submit(action, work, parent=call)
                 continue
 
             self.used_slots[call.work.function] -= 1
             self.suspended[call.work.function] += 1
             try:
-                await self.submit(action, work, is_nested=True)
+                await self.submit(action, work, parent=call)
                 await trio.lowlevel.checkpoint_if_cancelled()
             except BaseException:  # A cancelled call unwinds without a slot.
                 self.take_slot(call, is_checked=False)
@@ -222,7 +222,7 @@ class Machine:
 
     # -- the callers ------------------------------------------------------------------------------
 
-    async def submit(self, action: str, work: Work, *, is_nested: bool = False) -> None:
+    async def submit(self, action: str, work: Work, *, parent: Call | None = None) -> None:
         """Make the calls of one step, and record how each of them ends."""
         if action == "series":
             for _ in range(work.count):
@@ -243,7 +243,7 @@ class Machine:
             number = len(self.ledger.calls)
             args = version.arguments(number) if action in ("run", "stream") else []
             call = Call(
-                number, action, work, self, is_nested, self.ledger.now, version.meaning(args, {})
+                number, action, work, self, parent, self.ledger.now, version.meaning(args, {})
             )
             machines = self.world.machines.values()
             call.fitting = {m: m.serving_since for m in machines if m.is_available_for(call)}

@@ -11,6 +11,7 @@ from trio.testing import MockClock
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.distribution._protocol.probes import Timeouts
 from tests.lab.calls import audits
+from tests.lab.calls.callbacks import end_blocked_drains
 from tests.lab.calls.goals import check_goal
 from tests.lab.calls.ledger import Ledger
 from tests.lab.calls.machine import Machine
@@ -53,9 +54,10 @@ class World:
                 async with trio.open_nursery() as steps:
                     for step in plan.steps:
                         steps.start_soon(self.perform, step)
-                # Nested calls can outlive the caller of their root.
-                while ledger.open_calls:  # noqa: ASYNC110 - polling is free on a mock clock
-                    await trio.sleep(1)
+                await self.wait_for_calls()  # Nested calls can outlive the caller of their root.
+            if end_blocked_drains(self):
+                with trio.move_on_after(SETTLE_SECONDS):
+                    await self.wait_for_calls()
             for call in ledger.open_calls.values():
                 ledger.violate("hang", f"{call}, started {len(call.runs)} times")
 
@@ -66,6 +68,10 @@ class World:
                 ledger.faults.clear()
                 await audits.check_all_slots_work(self)
             self.nursery.cancel_scope.cancel()
+
+    async def wait_for_calls(self) -> None:
+        while self.ledger.open_calls:  # noqa: ASYNC110 - polling is free on a mock clock
+            await trio.sleep(1)
 
     async def wait_until_healed(self) -> None:
         downtime = max((step.seconds for step in self.plan.steps), default=0)
