@@ -224,3 +224,16 @@ async def test_peer_is_offered_no_merge(partition, isolated, flags):
         await partition.repair(isolated)
         await wait_until_merged([isolated, partition.unreachable])
         assert await peer.receive_all_pending() == []
+
+
+async def test_singleton_of_an_isolated_member_is_waiting(partition, isolated):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(isolated.run_singleton, X, trio.sleep_forever)
+        await until(lambda: isolated.status().singletons)
+        [singleton] = isolated.status().singletons.listed
+        assert singleton.state == "waiting"
+        assert singleton.reason.startswith(f"{partition.unreachable.name} cannot be reached")
+
+        await partition.repair(isolated)
+        await until(lambda: isolated.status().singletons.running)
+        nursery.cancel_scope.cancel()
