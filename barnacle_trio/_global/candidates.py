@@ -176,8 +176,10 @@ class Candidates:
 def create_candidate(name: Any, at_least: int, *other_names: Any) -> Candidate:
     """Create the record of a singleton. Raises `EncodeError` if a name cannot be encoded."""
     keys = tuple(map(term_key, (name, *other_names)))
-    if isinstance(name, Atom | str) and str(name).strip():
-        label = one_line(str(name), MAX_SINGLETON_NAME_LENGTH)
+    # A subclass of `str`, such as an enum, can have a `__str__` that differs from its value.
+    text = name.name if isinstance(name, Atom) else name
+    if isinstance(text, str) and text.strip():
+        label = one_line(str.__str__(text), MAX_SINGLETON_NAME_LENGTH)
     else:
         label = safe_repr(name, MAX_SINGLETON_NAME_LENGTH)
     return Candidate(label, keys, at_least)

@@ -6,6 +6,7 @@ import json
 import pickle  # noqa: TID251 - only the test's own pickles are loaded
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from enum import Enum
 from functools import partial
 
 import pytest
@@ -341,13 +342,14 @@ async def test_standby_without_quorum_is_waiting(autojump_clock, network):
     [
         ("größe", "größe"),
         ("", "''"),
+        (Enum("Job", {"REPORTS": "reports"}, type=str).REPORTS, "reports"),
         (b"boss", "b'boss'"),
         ((Atom("shard"), 7), "(Atom('shard'), 7)"),
         ("a\nb\x1b[2J\u202e", r"a b\x1b[2J\u202e"),
         ("x" * 900, "x" * 100 + "..."),
         (b"x" * 900, "b'" + "x" * 98 + "..."),
     ],
-    ids=["string", "empty", "bytes", "tuple", "controls", "long string", "long bytes"],
+    ids=["string", "empty", "enum", "bytes", "tuple", "controls", "long string", "long bytes"],
 )
 async def test_name_is_short_text(autojump_clock, network, name, text):
     async with network.open_node(A, member=True) as node, trio.open_nursery() as nursery:

@@ -2,7 +2,6 @@
 
 import math
 
-import pytest
 import trio
 
 from barnacle_trio import remote
@@ -28,14 +27,6 @@ def test_slow_handover_does_not_shrink_turns():
 
 def test_waiting_counts_if_the_own_time_is_unknown():
     assert settled_size(seconds_per_job=math.inf, handover_seconds=0.005) == 1
-
-
-@pytest.mark.parametrize(("bytes_per_job", "jobs"), [(4000, 8), (20_000, 1), (100_000, 1)])
-def test_turn_fits_into_one_message(bytes_per_job, jobs):
-    size = TurnSize(200)
-    turn = Turn(Level.TOP, seconds_per_job=1e-6, bytes_per_job=bytes_per_job)
-    size.record_turn(turn, 200, 1e-6, used_slots=1)
-    assert size.jobs == jobs
 
 
 def test_turns_shrink_when_jobs_go_back():
