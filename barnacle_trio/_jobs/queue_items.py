@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
+from .grant_size import GrantSize
 from .protocol import Level
 
 
@@ -26,6 +27,7 @@ class Reservation:
     grants: dict[int, Grant] = field(default_factory=dict)  # Unanswered, by `Grant.number`.
     deadline: float = math.inf  # The latest deadline of the submitter's waiting jobs.
     overdue: int = 0  # How many of the unanswered grants have timed out.
+    grant_size: GrantSize = field(default_factory=GrantSize)
 
     # See `pipeline.py`.
     granted_ahead: int = 0  # The number of jobs that unanswered advance grants cover.
@@ -44,6 +46,7 @@ class Grant:
     max_jobs: int
     reservation: Reservation
     turn: Turn | None
+    sent_at: float
     is_advance: bool = False
 
 
@@ -87,7 +90,6 @@ class Turn:
     requests: list[JobRequest] = field(default_factory=list)
     granted_at: float | None = None
     started_at: float = 0.0
-    bytes_per_job: int = 0  # The mean size of its arguments.
     timer: int = 0  # First the timeout of its grants, then the limit on its duration.
     is_cut_short: bool = False  # Whether one of its jobs was cancelled.
     is_suspended: bool = False

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from .protocol import ENTRY_BYTES, SHARED_MESSAGE_BYTES
 from .queue_items import Turn
 
 # Short jobs are granted in groups that take about this many seconds to run.
@@ -51,6 +50,4 @@ class TurnSize:
 
         # The jobs that a turn gives back have been sent in vain.
         limit = max(completed, self.jobs // 2) if turn.has_given_back else 2 * self.jobs
-        # One message answers a grant. Until then, the jobs that do not fit get no other slot.
-        fitting = SHARED_MESSAGE_BYTES // (turn.bytes_per_job + ENTRY_BYTES)
-        self.jobs = max(1, min(target, limit, fitting, MAX_TURN_JOBS))
+        self.jobs = max(1, min(target, limit, MAX_TURN_JOBS))

@@ -134,6 +134,15 @@ async def test_run_many_keeps_a_distant_worker_busy(autojump_clock, seconds, slo
         assert await busy_fraction(caller, work, seconds, slots) > 0.95
 
 
+@pytest.fixture
+def quick_calls(monkeypatch):
+    """Make the measured length of a call independent of the speed of the machine."""
+    clock = count(step=1e-5).__next__
+    for module in (bulk, executor, shared_tasks):
+        monkeypatch.setattr(module, "perf_counter", clock)
+
+
+@pytest.mark.usefixtures("quick_calls")
 @pytest.mark.parametrize(
     "length",
     [
@@ -143,10 +152,6 @@ async def test_run_many_keeps_a_distant_worker_busy(autojump_clock, seconds, slo
     ],
 )
 async def test_quick_calls_with_large_arguments_use_every_slot(autojump_clock, monkeypatch, length):
-    # Otherwise, the length of a call would depend on the speed of the machine.
-    clock = count(step=1e-5).__next__
-    for module in (bulk, executor, shared_tasks):
-        monkeypatch.setattr(module, "perf_counter", clock)
     monkeypatch.setattr(Pipe, "WINDOW", 8 << 20)  # The link is not the limit.
 
     slots = 16
@@ -164,6 +169,31 @@ async def test_quick_calls_with_large_arguments_use_every_slot(autojump_clock, m
     later = finished_at[300:]
     round_trips = (later[-1] - later[0]) / ROUND_TRIP
     assert round_trips <= len(later) / slots / 4
+
+
+@pytest.mark.usefixtures("quick_calls")
+async def test_quick_calls_do_not_time_out_on_a_slow_link(autojump_clock, monkeypatch):
+    async def send_slowly(pipe, data):
+        await trio.sleep(len(data) / 200_000)  # 400 calls that were sent ahead would take 8 s.
+        if data:
+            pipe.put(bytes(data))
+
+    monkeypatch.setattr(Pipe, "send_all", send_slowly)
+
+    async with (
+        open_distant(size) as (caller, _),
+        caller.run_many(size.options(timeout=3), repeat(bytes(4000), 1000)) as done,
+    ):
+        assert [job.result async for job in done] == [4000] * 1000
+
+
+@pytest.mark.usefixtures("quick_calls")
+async def test_rare_large_arguments_do_not_shrink_the_turns(autojump_clock):
+    arguments = [bytes(50_000 if number % 100 == 0 else 100) for number in range(3000)]
+    async with open_distant(size) as (caller, worker):
+        async with caller.run_many(size, arguments) as done:
+            assert sum([job.result async for job in done]) == sum(map(len, arguments))
+        assert worker.status().node.sent_messages < len(arguments) / 2
 
 
 async def test_calls_with_a_short_timeout_are_not_sent_ahead(autojump_clock):
