@@ -22,6 +22,12 @@ BAD_INPUT = -1
 FEW_CALLS = 25
 
 
+@pytest.fixture(autouse=True)
+def _seed_choice_of_worker(monkeypatch):
+    """A caller chooses among idle workers at random, which can delay a trial that is due."""
+    monkeypatch.setattr("barnacle_trio._jobs.roster.random", random.Random(0))
+
+
 @remote(raises=KeyError)
 async def work(seconds: float) -> None: ...
 
