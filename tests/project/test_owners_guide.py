@@ -9,13 +9,13 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio import DiscoveryError, aio, open_barnacle
+from barnacle_trio import Atom, DiscoveryError, GlobalName, ProcessDown, aio, open_barnacle
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_memory_nodes
 from tests.lab.network import open_lan
 from tests.support.beam import unique
 from tests.support.cli_lab import command, environ, output, serving
-from tests.support.pages import PAGES
+from tests.support.pages import PAGES, blocks
 from tests.support.process import ROOT, run_program
 from tests.support.programs import require_program
 
@@ -77,6 +77,22 @@ async def test_single_replica_is_replaced(autojump_clock, network, nursery, kind
             await old.drain()
             await trio.sleep(15)
             assert events == ["old starts", "old ends", "new starts"]
+
+
+async def test_example_keeps_its_name_after_a_bad_request(autojump_clock, network, nursery):
+    [block] = [block for block in blocks("python") if 'Atom("shouter")' in block.text]
+    example = {}
+    exec(block.code(), example)  # noqa: S102 - our own manual
+    example.update(open_node=network.open_node, local_epmd=lambda: ScriptedStrategy([NEW]))
+    shouter = GlobalName(Atom("shouter"))
+
+    async with network.open_node(NEW, cookie="my_cookie", member=True) as caller:
+        nursery.start_soon(example["main"])
+        await trio.sleep(5)
+        with pytest.raises(ProcessDown, match="AttributeError"):
+            await caller.call(shouter, 1)
+        await trio.sleep(5)
+        assert await caller.call(shouter, "hello") == b"HELLO"
 
 
 async def test_at_least_covers_a_failed_first_round(autojump_clock, network, nursery):
