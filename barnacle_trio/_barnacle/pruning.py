@@ -115,7 +115,11 @@ class Pruner:
         self._last_rotation_at = now
 
     def may_be_sampled_out(self, unlisted_since: float, now: float) -> bool:
-        """Return whether sampling may explain why discovery omits a peer."""
+        """Return whether sampling may explain why discovery omits a peer.
+
+        Such a peer keeps the condition ``up``. Otherwise, healthy peers would keep changing between
+        ``up`` and ``unlisted``, and the changes would fill the log.
+        """
         prune_after = self._options.prune_after
         is_short = now - unlisted_since < prune_after
         # A sample of a fixed size rotates. A node that returns from maintenance displaces no other.

@@ -152,6 +152,7 @@ def _wrong_share(worker: Activity) -> float:
 
 def _count_failures(worker: Activity) -> int:
     """Count a batch once, but with earlier ones of the same streak. Nodes before 1.0 cannot."""
+    # If batches are slow or rare, fewer than MIN_CALLS may end in a minute although all fail.
     return min(worker.errors, max(worker.failures, worker.consecutive_errors) or worker.errors)
 
 
