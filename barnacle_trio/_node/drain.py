@@ -67,6 +67,7 @@ class Drain:
         self._node = node
         self._calls = node.processes.work
         self._grace_scope = trio.CancelScope()  # Its deadline ends the grace period.
+        self._linger_scope = trio.CancelScope()  # The same, since a scope can be entered only once.
         self._refuse_calls_at = math.inf
         self._callers = 0
         self._done = trio.Event()
@@ -78,6 +79,7 @@ class Drain:
         """
         now = trio.current_time()
         self._grace_scope.deadline = min(self._grace_scope.deadline, now + grace)
+        self._linger_scope.deadline = self._grace_scope.deadline
         self._refuse_calls_at = min(self._refuse_calls_at, now + grace / 2)
 
         self._callers += 1
@@ -86,7 +88,8 @@ class Drain:
         finally:
             self._callers -= 1
             if not self._callers:
-                self._grace_scope.cancel("all callers of drain were cancelled")
+                for scope in (self._grace_scope, self._linger_scope):
+                    scope.cancel("all callers of drain were cancelled")
 
     async def run(self) -> None:
         """Leave the cluster. This takes bounded time, and ends with all connections closed."""
@@ -113,7 +116,7 @@ class Drain:
                 self._log_running_calls()
             self._calls.refuse()  # Replies can no longer reach the callers.
             node.processes.signals.flush_notifications()
-            await node.manager.say_goodbye()
+            await node.manager.say_goodbye(self._linger_scope)
 
             # The name is freed last. Gleam's Barnacle disconnects a node that is not registered,
             # and a new node with this name would take over connections and locks still in use.
@@ -156,6 +159,10 @@ class Drain:
         half of the grace period, and refused in the second, so that running calls can finish.
         """
         with trio.move_on_at(self._refuse_calls_at):
+            # A call that is still in a socket is not counted yet. It takes one pass of the event
+            # loop to read the call, and another to wake its process.
+            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
             await self._calls.wait_done()
             return
 
