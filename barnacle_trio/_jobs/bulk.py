@@ -12,8 +12,13 @@ from typing import Any, Self, TypeAlias
 
 import trio
 
+from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio._util.background import open_background
-from barnacle_trio._util.user_code import close_generator, log_cleanup_error
+from barnacle_trio._util.user_code import (
+    cancelled_at_yield_error,
+    close_generator,
+    log_cleanup_error,
+)
 from barnacle_trio.etf import EncodeError
 from .job import Job, Result
 from .pending import PendingJob, RetryPolicy
@@ -102,7 +107,7 @@ class Feeder:
         self._last_checkpoint = perf_counter()  # The body of the block has run in the meantime.
         try:
             try:
-                await self._submit_all(arguments)
+                await self._submit_contained(arguments)
             except Exception as error:
                 self.error = error
                 # The block is being left, so its reader may never get to this exception.
@@ -124,6 +129,28 @@ class Feeder:
             await self._wait_for_change()
         raise self.error
 
+    async def _submit_contained(self, arguments: Arguments) -> None:
+        """Run `_submit_all` so that no cancel scope of the iterable can cancel the caller.
+
+        A scope that a generator holds open across a ``yield`` also covers the code that iterates.
+        If it is cancelled then, `trio.Cancelled` is raised outside the generator, where the scope
+        cannot catch it. The scope may even stay open, so the iteration gets a task of its own.
+        """
+        try:
+            await run_in_disposable_task(self._submit_all, arguments)
+        except (trio.Cancelled, BaseExceptionGroup) as error:
+            if isinstance(error, Exception) or trio.current_effective_deadline() == -math.inf:
+                raise  # The iterable has failed, or the block is being left.
+
+            if isinstance(error, BaseExceptionGroup):
+                # `GeneratorExit` comes from the nursery of an inner generator that was closed.
+                _, failures = error.split((trio.Cancelled, GeneratorExit))
+                if failures is not None:
+                    raise failures from None  # noqa: ASYNC104 - this task is not cancelled
+            what = f"the iterable of {self.method}"
+            raise cancelled_at_yield_error(what) from error  # noqa: ASYNC104 - as above
+
+    @trio.lowlevel.disable_ki_protection  # Ctrl-C must be able to stop an iterable that blocks.
     async def _submit_all(self, arguments: Arguments) -> None:
         if isinstance(arguments, AsyncIterable):
             async with AsyncExitStack() as stack:

@@ -79,6 +79,14 @@ async def close_generator(generator: Any) -> None:
             raise others from None
 
 
+def cancelled_at_yield_error(what: str) -> RuntimeError:
+    """Return the error for a generator whose cancellation reached the library instead of itself."""
+    return RuntimeError(
+        f"{what} was cancelled while it was paused at a `yield`, probably by its own timeout, "
+        "nursery or task group: yield outside the timeout, and end the generator with `return`"
+    )
+
+
 def escape_traceback(record: logging.LogRecord) -> bool:
     """A log filter that keeps the message of an exception from forging lines or terminal codes.
 

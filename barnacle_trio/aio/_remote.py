@@ -20,5 +20,6 @@ def iterated_on_asyncio(items: AsyncIterable[Any]) -> AsyncIterable[Any]:
             if isinstance(items, AsyncGenerator):
                 await close_generator(items)
 
+    arguments.__qualname__ = "the iterable of run_many"  # Errors and logs show this name.
     adapted: AsyncIterable[Any] = in_asyncio(arguments)()
     return adapted
