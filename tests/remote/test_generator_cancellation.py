@@ -100,12 +100,12 @@ def test_all_results_arrive_before_the_error(library, run, generator, block, err
     results = []
 
     async def main():
-        async with open_node() as (node, tasks):
-            async with await run(node, tasks, getattr(source, generator)) as done:
-                async for job in done:
-                    results.append(job.result)
-                    if len(results) == 1:
-                        source.cancel()
+        generate = getattr(source, generator)
+        async with open_node() as (node, tasks), await run(node, tasks, generate) as done:
+            async for job in done:
+                results.append(job.result)
+                if len(results) == 1:
+                    source.cancel()
 
     with pytest.raises(ExceptionGroup) as raised:
         anyio.run(main, backend=library)
