@@ -12,6 +12,7 @@ import trio
 
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.logs import ALSO_AN_EVENT, LogLimiter
+from .conditions import format_duration
 from .model import JournalEntry, utc
 
 logger = logging.getLogger("barnacle_trio.barnacle")
@@ -33,6 +34,15 @@ class Timestamp(NamedTuple):
 
     clock: float
     wall: float
+
+
+class UnloggedChange(NamedTuple):
+    """A change that the log lacks, because its subject changed too often."""
+
+    entry: JournalEntry
+    # The line that would have been logged. The entry has the level DEBUG, or is a summary.
+    level: int
+    text: str
 
 
 class Journal:
@@ -59,12 +69,13 @@ class Journal:
         *,
         symptom: str | None = None,
         **details: Any,
-    ) -> bool:
+    ) -> UnloggedChange | None:
         """Record a change of ``subject``, such as a peer. Frequent changes are logged as a summary.
 
         If the frequent changes are a problem, ``symptom`` names it, and the summary is a warning.
-        Return False if the change is logged only at DEBUG, and counted for a later summary.
+        Return the change if it is logged only at DEBUG, or if the summary does not include it.
         """
+        original_level, original_text = level, text
         passed = self._changes.record(subject, trio.current_time())
         if passed is None:
             level = logging.DEBUG
@@ -76,7 +87,15 @@ class Journal:
             text = f"{symptom or text}: {summary}; further changes are summarised"
             level = level if symptom is None else logging.WARNING
         self.record(event, level, text, extra=ALSO_AN_EVENT, **details)
-        return passed is not None
+
+        if passed is not None and original_text in text:
+            return None
+        return UnloggedChange(self.entries[-1], original_level, original_text)
+
+    def log_late(self, change: UnloggedChange, age: float) -> None:
+        """Log a change that has lasted for ``age`` seconds. Its event is already stored."""
+        text = f"{change.text} ({format_duration(age)} ago, with no change since)"
+        self._log(change.entry, change.level, text, ALSO_AN_EVENT)
 
     def record(
         self,
@@ -101,7 +120,16 @@ class Journal:
             **details,
         )
         self.entries.append(entry)
+        self._log(entry, level, text, extra, exc_info=error if traceback else None)
 
+    def _log(
+        self,
+        entry: JournalEntry,
+        level: int,
+        text: str,
+        extra: Mapping[str, Any] | None,
+        exc_info: BaseException | None = None,
+    ) -> None:
         if not logger.isEnabledFor(level):
             return
 
@@ -117,5 +145,5 @@ class Journal:
                 **fields,
                 **(extra or {}),
             },
-            exc_info=error if traceback else None,
+            exc_info=exc_info,
         )

@@ -1,16 +1,22 @@
 """A peer that keeps losing its connection shows in the status, on the page and in the metrics."""
 
+import random
+import re
+from contextlib import AsyncExitStack
+
 import pytest
 import trio
 
 from barnacle_trio import epmd, open_barnacle
 from barnacle_trio._status.conditions import headline
 from barnacle_trio._status.flapping import FLAP_WINDOW
+from barnacle_trio._status.journal import CHANGE_WINDOW
 from barnacle_trio._status.model import utc
 from barnacle_trio._status.render import MessageRates, page_snapshot, render_text
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio.metrics import prometheus_text
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
+from tests.support.scale import scaled
 
 A, B = "a@127.0.0.1", "b@127.0.0.1"
 
@@ -65,6 +71,49 @@ async def test_hidden_node_is_not_advised_to_hide(autojump_clock):
     for text in (finding.text, event.text):
         assert "large packets" in text
         assert "hidden" not in text
+
+
+@pytest.mark.parametrize("seed", range(scaled(2, 50)))
+@pytest.mark.parametrize(
+    ("ending", "condition", "pattern"),
+    [
+        ("restart", "up", "^INFO .* is up"),
+        ("stop", "away", "^WARNING .*(reconnecting|cannot connect)"),
+        ("wrong cookie", "refused", "^ERROR .* refuses this node"),
+    ],
+    ids=["up", "away", "refused"],
+)
+async def test_last_log_line_agrees_with_condition(
+    seed, ending, condition, pattern, network, autojump_clock, caplog
+):
+    caplog.set_level("INFO")
+    rng = random.Random(seed)
+    steps = []
+    for fault in rng.choices(["disconnect", "stop", "wrong cookie"], k=rng.randint(4, 7)):
+        steps += ["restart", fault]
+
+    async with (
+        network.open_node(A) as a,
+        open_barnacle(epmd([B]), a, poll_interval=10),
+        AsyncExitStack() as peer,
+    ):
+        for step in [*steps, ending]:
+            await trio.sleep(rng.uniform(1, 15))
+            if step == "disconnect":
+                await a.disconnect(B)
+                continue
+
+            await peer.aclose()
+            if step == "restart":
+                b = await peer.enter_async_context(network.open_node(B))
+                await b.connect(A)
+            elif step == "wrong cookie":
+                await peer.enter_async_context(network.open_node(B, cookie="other"))
+
+        await trio.sleep(CHANGE_WINDOW + 60)
+        assert a.status().peers[B].condition == condition
+        lines = [line for line in caplog.text.splitlines() if B in line.partition("] ")[2]]
+        assert re.search(pattern, lines[-1])
 
 
 async def reconnect(overview, reasons, *, restarts=False, interval=5.0):

@@ -26,6 +26,7 @@ from barnacle_trio import (
 )
 from barnacle_trio._errors import WrongNode
 from barnacle_trio._status.conditions import MISSING, PeerIntent, condition_of
+from barnacle_trio._status.journal import CHANGE_WINDOW, MAX_LOGGED_CHANGES
 from barnacle_trio._status.model import ReadOnlyDict, utc
 from barnacle_trio._status.render import render_text
 from barnacle_trio._status.tracker import (
@@ -278,6 +279,64 @@ async def test_flapping_is_summarized_in_log(harness, autojump_clock, caplog):
     harness.up("a@h")
     later = ["b@h is up", "a@h is up (and 3 more like it were not logged)"]
     assert caplog.messages[9:] == later, "stable peers are logged again"
+
+
+@pytest.mark.parametrize("changes", [7, 8, 9])
+async def test_end_of_flapping_is_logged(changes, harness, autojump_clock, caplog):
+    caplog.set_level("INFO")
+    harness.want("a@h")
+    for number in range(changes):
+        if number % 2:
+            harness.down("a@h", "lost")
+        else:
+            harness.up("a@h")
+    events = [*harness.overview.journal.entries]
+    caplog.clear()
+
+    for _ in range(15):
+        await trio.sleep(60)
+        assert not [*harness.overview.update_all()]
+
+    change = "is up again, after 0.0 s" if changes % 2 else "lost its connection; reconnecting"
+    assert caplog.messages == [f"[main] a@h {change} (5 min ago, with no change since)"]
+    assert caplog.records[0].levelname == ("INFO" if changes % 2 else "WARNING")
+    assert [*harness.overview.journal.entries] == events
+
+
+async def test_outdated_change_is_not_logged_late(harness, autojump_clock, caplog):
+    harness.overview.sources.clear()
+    with harness.overview.attached(harness):
+        harness.want("a@h")
+        for _ in range(4):
+            harness.up("a@h")
+            harness.down("a@h", "lost")
+    caplog.clear()
+
+    await trio.sleep(HOUR)
+    assert not [*harness.overview.update_all()]
+    assert not caplog.messages, "the barnacle has ended, so nothing is reconnecting"
+
+
+@pytest.mark.parametrize(
+    ("uptimes", "lines_per_window"),
+    [([20], 1), ([20, 20, 20, CHANGE_WINDOW + 20], MAX_LOGGED_CHANGES + 2)],
+    ids=["constantly", "in bursts"],
+)
+async def test_log_of_a_day_of_flapping_is_bounded(
+    uptimes, lines_per_window, harness, mock_clock, caplog
+):
+    caplog.set_level("INFO")
+    harness.want("a@h")
+    while trio.current_time() < 24 * HOUR:
+        for uptime in uptimes:
+            harness.up("a@h")
+            for _ in range(2):
+                mock_clock.jump(uptime / 2)
+                assert not [*harness.overview.update_all()]
+            harness.down("a@h", "lost")
+
+    first_lines = MAX_LOGGED_CHANGES + 1  # One more line gives the cause of the flapping.
+    assert len(caplog.messages) <= first_lines + lines_per_window * 24 * HOUR / CHANGE_WINDOW
 
 
 async def test_relisted_peer_is_up(harness):
