@@ -51,6 +51,8 @@ class Candidate:
     # The process with which this call competes for the name.
     pid: Pid | None = None
     is_running: bool = False
+    # The job has run here before, and the log says that it was cancelled.
+    was_cancelled: bool = False
     # The result of the last lookup, until that process is lost.
     holder: Pid | None = None
     # The last holder that this node could not reach.
