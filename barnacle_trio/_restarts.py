@@ -21,11 +21,12 @@ from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import dataclass
 from math import ceil, inf
+from typing import NamedTuple
 
 import trio
 
 from ._errors import BarnacleCrashed, ConfigurationError
-from ._formatting import safe_repr
+from ._formatting import one_line, safe_repr
 from ._util.rates import backoff
 from ._util.user_code import log_cleanup_error, log_cleanup_errors
 from ._util.validation import check_count, check_seconds
@@ -34,6 +35,7 @@ logger = logging.getLogger("barnacle_trio.supervisor")
 
 MIN_RESTART_DELAY = 0.1
 MAX_RESTART_DELAY = 5.0
+MAX_NAMES_IN_ERROR = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +66,11 @@ def _check_policy(policy: object) -> None:
         raise ConfigurationError(f"restart_policy must be a RestartPolicy, got {safe_repr(policy)}")
 
 
+class _Crash(NamedTuple):
+    time: float
+    task_name: str
+
+
 class RestartTracker:
     """Counts the crashes of a task, and decides whether and when to restart it.
 
@@ -87,7 +94,7 @@ class RestartTracker:
         self._policy = policy
         self._max_delay = max_delay
         self._healthy_after = healthy_after
-        self._crash_times: deque[float] = deque()
+        self._crashes: deque[_Crash] = deque()
         self._consecutive_crashes = 0
         self._first_crash_at = 0.0  # of the consecutive crashes
 
@@ -117,10 +124,10 @@ class RestartTracker:
 
         limit = self._policy.max_restarts
         if limit is not None:
-            self._crash_times.append(now)
-            while now - self._crash_times[0] > self._policy.within:
-                self._crash_times.popleft()
-            if len(self._crash_times) > limit:
+            self._crashes.append(_Crash(now, self.name))
+            while now - self._crashes[0].time > self._policy.within:
+                self._crashes.popleft()
+            if len(self._crashes) > limit:
                 return None
             if self._max_delay and self._consecutive_crashes == limit + 1:
                 self._warn_that_limit_is_unreachable(now - self._first_crash_at)
@@ -134,10 +141,18 @@ class RestartTracker:
     def limit_error(self, *, counts_returns: bool = False, advice: str = "") -> BarnacleCrashed:
         """Return the error for giving up. ``counts_returns`` is true for a permanent task."""
         limit = self._policy.max_restarts
-        what = (
-            f"ended more than {limit} times" if counts_returns else f"had more than {limit} crashes"
-        )
-        return BarnacleCrashed(f"{self.name} {what} within {self._policy.within:g} s{advice}")
+        # Siblings share the limit. The latest comes first, because its exception is the cause.
+        names = list(dict.fromkeys(one_line(crash.task_name) for crash in reversed(self._crashes)))
+        if len(names) > 1:
+            listed = ", ".join(names[:MAX_NAMES_IN_ERROR])
+            if len(names) > MAX_NAMES_IN_ERROR:
+                listed += f" and {len(names) - MAX_NAMES_IN_ERROR} more"
+            what = f"{listed} together ended more than {limit} times"
+        elif counts_returns:
+            what = f"{self.name} ended more than {limit} times"
+        else:
+            what = f"{self.name} had more than {limit} crashes"
+        return BarnacleCrashed(f"{what} within {self._policy.within:g} s{advice}")
 
     def _warn_that_limit_is_unreachable(self, duration: float) -> None:
         logger.warning(
