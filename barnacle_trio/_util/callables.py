@@ -134,6 +134,8 @@ def redacted_repr(value: object) -> str:
         return f"partial({function_name(value)}, ...)"
     if inspect.ismethod(value):
         return function_name(value)
+    if inspect.iscoroutine(value) or inspect.isasyncgen(value) or inspect.isgenerator(value):
+        return safe_repr(value)  # It shows the function's name, but no argument.
 
     has_default_repr = type(value).__repr__ is object.__repr__
     if value is None or has_default_repr or isinstance(value, _TYPES_WITH_SAFE_REPR):

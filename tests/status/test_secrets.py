@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -339,6 +340,17 @@ async def use_as_transport(_node, transport):
 async def use_as_listener(node, listener):
     async with open_barnacle(epmd([]), node, listener=listener):
         await trio.lowlevel.checkpoint()
+
+
+async def test_function_called_by_mistake(single_node):
+    def lines(token):
+        yield token
+
+    with closing(empty_inventory(TOKEN, A)) as coroutine:
+        for value in (coroutine, items(TOKEN, A), lines(TOKEN)):
+            with pytest.raises(ConfigurationError) as caught:
+                await single_node.run(value)
+            assert_shows_only(value.__name__, str(caught.value))
 
 
 # Each row has a mistaken use of a value, that value, and the part of it that the error shows.
