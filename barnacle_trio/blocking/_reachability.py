@@ -192,8 +192,9 @@ class Reachability:
         errors = [status.last_error, *(peer.last_error for peer in status.peers.values())]
         if any(_lacks_port_mapper(error) for error in errors):
             lines.append(
-                "If no port mapper answers at a host, no node is running there. Start a worker, "
-                "which also starts the port mapper."
+                "If no port mapper answers at a host, no node is running there, or the nodes "
+                "there listen only on loopback. Start a worker, which also starts the port mapper, "
+                "with that host's address in its name. To check it, run `barnacle doctor NODE`."
             )
         if any(_listens_elsewhere(name, peer) for name, peer in status.peers.items()):
             lines.append(

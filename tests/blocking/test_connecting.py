@@ -68,8 +68,11 @@ def test_explains_failed_discovery_and_starts_no_port_mapper():
 
 
 @pytest.mark.parametrize("strategy", [local_epmd(), epmd(["worker@127.0.0.1"])], ids=repr)
-def test_missing_port_mapper_means_no_worker(strategy):
-    assert "no node is running there. Start a worker" in explanation(strategy)
+def test_explains_missing_port_mapper(strategy):
+    text = explanation(strategy)
+    assert "no node is running there, or the nodes there listen only on loopback" in text
+    assert "Start a worker" in text
+    assert "barnacle doctor" in text
 
 
 def test_other_refused_connection_does_not_mean_no_worker():
