@@ -1,6 +1,6 @@
 """Tests for the DNS strategies with responses that only a scripted server can produce.
 
-These tests use a mock clock, so timeouts take no real time.
+Most of these tests use a mock clock, so timeouts take no real time.
 """
 
 import time
@@ -16,6 +16,7 @@ from barnacle_trio.strategies import dns as by_dns
 from barnacle_trio.strategies import dns_srv, kubernetes_dns
 from barnacle_trio.strategies._dns import lookup
 from tests.support.dns_server import HOST, open_scripted_dns, refer, reply, resolver_for
+from tests.support.process import WAIT_TIMEOUT
 from tests.support.strategies import ask, kind_and_hosts, reason
 
 A = "app.test 60 IN A 10.0.0.1"
@@ -222,6 +223,11 @@ def _alias_per_instance(query, _tcp):
     return [reply(query, *records, *(f"{host} 60 IN A {hosts[host]}" for host in hosts))]
 
 
+def _no_such_name_with_servers(query, _tcp):
+    """Respond with type 4 of RFC 2308, 2.1. Only its code distinguishes it from a referral."""
+    return [reply(query, rcode=NXDOMAIN, authority=["test 60 IN NS ns.test"])]
+
+
 @pytest.mark.parametrize(
     ("script", "expected", "error"),
     [
@@ -232,6 +238,7 @@ def _alias_per_instance(query, _tcp):
         (_alias_without_records, ("complete", set()), None),
         (_alias_per_instance, ("complete", {"10.0.0.1", "10.0.0.2", "10.0.0.3"}), None),
         (refer, ("failed", set()), "returned a referral"),
+        (_no_such_name_with_servers, ("failed", set()), "no such name"),
     ],
 )
 async def test_unusual_responses(autojump_clock, script, expected, error):
@@ -258,6 +265,32 @@ async def test_truncated_response_retries_over_tcp(autojump_clock):
             firewall.listen()
             answer = await ask(by_dns("app.test", resolver=resolver_for(port), timeout=1))
     assert f"allow TCP port {port} in the firewall" in reason(answer)
+
+
+async def test_search_continues_after_no_such_name_with_servers(autojump_clock):
+    def script(query, tcp):
+        if query.question[0].name.to_text() == "app.first.":
+            return _no_such_name_with_servers(query, tcp)
+        return by_type(A=[A], AAAA=[])(query, tcp)
+
+    answer = await answer_of(script, "app", search=["first", "test"])
+    assert kind_and_hosts(answer) == ("complete", {"10.0.0.1"})
+
+
+async def test_tcp_query_needs_no_default_thread():
+    """This needs the real clock, because a query uses no thread with a mock clock."""
+
+    def script(query, tcp):
+        response = reply(query, A)
+        if not tcp:
+            response.flags |= dns.flags.TC
+        return [response]
+
+    limiter = trio.to_thread.current_default_thread_limiter()
+    limiter.total_tokens = 1
+    async with limiter:
+        answer = await answer_of(script, records=["A"], timeout=WAIT_TIMEOUT)
+    assert kind_and_hosts(answer) == ("complete", {"10.0.0.1"})
 
 
 async def test_wall_clock_jump_is_harmless(autojump_clock, monkeypatch):
