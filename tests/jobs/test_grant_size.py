@@ -32,6 +32,14 @@ def test_late_answers_lead_back_to_one_grant():
     assert size.limit(TOTAL) == TOTAL
 
 
+def test_round_trip_of_late_answers_halves_the_number_of_grants():
+    size = GrantSize()
+    answer(size, [20_000], times=99)
+    assert size.limit(TOTAL) == TOTAL / 100
+    answer(size, [20_000], times=100, delay=LATE)
+    assert size.limit(TOTAL) == TOTAL / 50
+
+
 def test_long_round_trip_is_not_late():
     size = GrantSize()
     answer(size, [20_000], times=TOTAL, delay=10 * MAX_QUEUE_SECONDS)
