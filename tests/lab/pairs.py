@@ -7,6 +7,7 @@ resource may have had two owners, and no log may show a bug. The nodes run
 """
 
 import json
+import math
 import os
 import re
 import signal
@@ -17,6 +18,7 @@ from contextlib import AsyncExitStack, suppress
 from importlib.util import find_spec
 from itertools import combinations, pairwise, product
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -87,6 +89,12 @@ def cover(rows, ways, rng):
         yield best
 
 
+class Ownership(NamedTuple):
+    begin: float
+    end: float
+    role: str
+
+
 class Scenario:
     """One scenario. ``problems`` collects a line for every failed check."""
 
@@ -95,6 +103,7 @@ class Scenario:
         self.lab = lab
         self.problems = []
         self.members = {}
+        self.drain_started_at = math.inf
         _, self.node, self.use, function, self.event = row
         self.is_served = self.event not in ("server killed", "server drained", "server terminated")
         self.timeout = 60 if function == "in_process" else 15  # Worker processes start slowly.
@@ -170,6 +179,8 @@ class Scenario:
                     await self.members["server"].line("began slow")
                 else:
                     await trio.sleep(0.2)
+                if how in ("drained", "terminated"):
+                    self.drain_started_at = time.monotonic()
                 await disrupt(self.members["server"], how)
         elif what != "nothing":
             seconds = {"never_ends": 1, "blocks": self.timeout}.get(what, 6)
@@ -186,11 +197,20 @@ class Scenario:
                 self.problems.append(f"the BEAM node and {role}: {reply}")
 
     def check_ownership(self):
-        lines = [line.split() for member in self.members.values() for line in member.lines]
-        owned = sorted((float(line[1]), float(line[2])) for line in lines if line[0] == "owned")
-        for (_, end), (begin, _) in pairwise(owned):
-            if begin < end:
-                self.problems.append(f"the resource had two owners for {end - begin:.3f} s")
+        owned = sorted(
+            Ownership(float(words[1]), float(words[2]), role)
+            for role, member in self.members.items()
+            for words in map(str.split, member.lines)
+            if words[0] == "owned"
+        )
+        for first, second in pairwise(owned):
+            # A drain frees a mailbox's global name, but does not stop the task that uses the
+            # mailbox. It does stop the owner of a lock or a singleton first.
+            is_draining = first.role == "server" and second.begin >= self.drain_started_at
+            if self.use == "name" and is_draining:
+                continue
+            if (overlap := first.end - second.begin) > 0:
+                self.problems.append(f"the resource had two owners for {overlap:.3f} s")
 
 
 async def disrupt(server, how):
