@@ -18,6 +18,7 @@ from barnacle_trio._remote.workers import DRAINING_GROUP
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._util.user_code import DRAIN_CANCEL_DELAY
 from barnacle_trio.distribution._connections.accept import HandshakeServer
+from barnacle_trio.distribution._connections.connection import Connection
 from barnacle_trio.distribution._connections.dial import Dialler
 from barnacle_trio.distribution._connections.network import Network
 from barnacle_trio.distribution._connections.peers import ConnectionManager, PeerTable
@@ -29,6 +30,8 @@ logger = logging.getLogger("barnacle_trio.node")
 # Seconds that the port mapper has to release the node's name. A port mapper that is embedded in
 # this process has the same time to hand over to its successor.
 WITHDRAW_TIMEOUT = 3.0
+# Seconds that a busy peer gets to read the last replies, after `LINGER_TIMEOUT`. That makes 2 s.
+SLOW_READER_TIMEOUT = 1.7
 MAX_LOGGED_CALLS = 10
 
 
@@ -116,7 +119,7 @@ class Drain:
                 self._log_running_calls()
             self._calls.refuse()  # Replies can no longer reach the callers.
             node.processes.signals.flush_notifications()
-            await node.manager.say_goodbye(self._linger_scope)
+            await node.manager.say_goodbye(self._wait_for_slow_readers)
 
             # The name is freed last. Gleam's Barnacle disconnects a node that is not registered,
             # and a new node with this name would take over connections and locks still in use.
@@ -145,6 +148,16 @@ class Drain:
                 consequence,
             )
 
+    async def _wait_for_slow_readers(self, connections: list[Connection]) -> None:
+        """Give peers more time to read the last replies, as far as the grace period allows."""
+        # The other peers are gone, but the program cancels its tasks only when the drain returns.
+        # Until then, a task that calls one of those peers must not crash the program.
+        self._node.dialler.delay_refusals(until=self._node.cluster.work.node_closed)
+
+        with self._linger_scope, trio.move_on_after(SLOW_READER_TIMEOUT):  # noqa: ASYNC912 - not empty
+            for connection in connections:
+                await connection.closed.wait()
+
     async def _release_name(self) -> None:
         await trio.lowlevel.checkpoint()
         with trio.move_on_after(WITHDRAW_TIMEOUT) as scope:
@@ -160,7 +173,7 @@ class Drain:
         """
         with trio.move_on_at(self._refuse_calls_at):
             # A call that is still in a socket is not counted yet. It takes one pass of the event
-            # loop to read the call, and another to wake its process.
+            # loop to read a small call, and another to wake its process.
             await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint()
             await self._calls.wait_done()

@@ -13,6 +13,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, open_node, remote
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
+from barnacle_trio.distribution._connections.writer import BURST_WRITE_GAP
 from barnacle_trio.distribution._protocol import control
 from barnacle_trio.testing import open_memory_nodes
 from tests.node.test_drain import collect_reply, open_busy
@@ -132,6 +133,7 @@ def test_each_call_is_answered(library, serve, slots, needs_successor):
             for number in range(CALLS):
                 callers.start_soon(collect, number)
             await wait_for_length(desk.started, slots)
+            assert await caller.ping(B)  # The ping follows the calls that have to wait.
 
             desk.is_open.set()
             await server.drain(WAIT_TIMEOUT)
@@ -162,7 +164,7 @@ async def test_call_that_is_still_in_the_socket_is_answered():
         ):
             pid = await nursery.start(node.serve_process, None, echo_slowly)
             await peer.call(pid, 1)
-            await wait_all_tasks_blocked(0.02)  # An idle connection writes without delay.
+            await wait_all_tasks_blocked(2 * BURST_WRITE_GAP)  # The next write is not deferred.
 
             peer.send_nowait(pid, (control.GEN_CALL, (box.pid, 0), 2))
             socket = node._runtime.peers.get(peer.name).stream.socket

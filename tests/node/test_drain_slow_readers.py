@@ -5,13 +5,15 @@ from functools import partial
 import pytest
 import trio
 
+from barnacle_trio._errors import PeerUnreachable
 from barnacle_trio.distribution._connections import peers
 from tests.node.test_drain import BlockingServer
 from tests.support.process import WAIT_TIMEOUT, until
 
 
 async def test_paused_beam_gets_all_replies(node, beam, nursery, monkeypatch):
-    monkeypatch.setattr(peers, "DRAIN_LINGER_TIMEOUT", WAIT_TIMEOUT)  # The machine may be busy.
+    # On a busy machine, the BEAM node may need longer than the default.
+    monkeypatch.setattr("barnacle_trio._node.drain.SLOW_READER_TIMEOUT", WAIT_TIMEOUT)
     server = BlockingServer()
     await nursery.start(partial(node.serve_process, "desk", server, max_concurrent=200))
     await beam.eval(
@@ -21,10 +23,12 @@ async def test_paused_beam_gets_all_replies(node, beam, nursery, monkeypatch):
     )
     await until(lambda: len(server.requests) == 200)
 
+    connection = node._runtime.peers.get(beam.name)
     beam.freeze()
     try:
         server.release.set()
         nursery.start_soon(node.drain, WAIT_TIMEOUT)
+        await until(lambda: connection.sent_goodbye)
         await trio.sleep(2 * peers.LINGER_TIMEOUT)
     finally:
         beam.thaw()
@@ -86,3 +90,20 @@ async def test_wait_for_scripted_peer_that_never_reads(mock_clock, node, peer, d
     await drain(node)
     await until(lambda: closed_at)
     assert closed_at == [pytest.approx(started_at + seconds)]
+
+
+async def test_other_tasks_fail_only_after_the_wait_for_a_scripted_peer(mock_clock, node, peer):
+    """The program must get the chance to cancel a task that calls other peers now and then."""
+    mock_clock.autojump_threshold = 0.01
+    has_drained = trio.Event()
+
+    async def call_later():
+        await trio.sleep(1)
+        with pytest.raises(PeerUnreachable, match="shutting down"):
+            await node.call(("desk", "other@127.0.0.1"), 1)
+        assert has_drained.is_set()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(call_later)
+        await node.drain(10)
+        has_drained.set()
