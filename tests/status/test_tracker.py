@@ -319,7 +319,7 @@ async def test_outdated_change_is_not_logged_late(harness, autojump_clock, caplo
 
 @pytest.mark.parametrize(
     ("uptimes", "lines_per_window"),
-    [([20], 1), ([20, 20, 20, CHANGE_WINDOW + 20], MAX_LOGGED_CHANGES + 2)],
+    [([20], 1), ([5] * 15 + [CHANGE_WINDOW + 20], MAX_LOGGED_CHANGES + 2)],
     ids=["constantly", "in bursts"],
 )
 async def test_log_of_a_day_of_flapping_is_bounded(
