@@ -22,7 +22,7 @@ from typing import Final, TypeVar
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
+from barnacle_trio._names import NodeName, parse_name
 from barnacle_trio._platform.files import RESOLV_CONF
 from barnacle_trio._util.anonymous_names import reserve_basename
 from barnacle_trio.distribution._connections.peers import AutoConnect
@@ -289,10 +289,13 @@ def _parse_cookies(flags: Flags, own_name: NodeName) -> tuple[str | None, Mappin
                     raise ConfigurationError("-setcookie gives two different cookies")
                 default = cookie
             case [node, cookie]:
-                try:
-                    name = NodeName(node)
-                except ValueError as error:
-                    raise ConfigurationError(f"-setcookie: {error}") from error
+                name = parse_name(node)
+                if name is None:
+                    # Quote neither word. The first is the cookie, if the second is a stray word.
+                    raise ConfigurationError(
+                        "-setcookie is followed by two words, but the first is not a node name: "
+                        "give only the cookie, or basename@host and its cookie"
+                    )
                 if cookies.setdefault(name, cookie) != cookie:
                     raise ConfigurationError(f"-setcookie gives two different cookies for {name}")
             case _:

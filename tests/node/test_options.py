@@ -277,7 +277,7 @@ def test_resolver_domain(tmp_path, content, domain):
         ("-name a@h -setcookie x y z", "-setcookie takes"),
         ("-name a@h -setcookie x -setcookie y", "two different cookies"),
         ("-name a@h -setcookie b@h x -setcookie b@h y", "two different cookies for b@h"),
-        ("-name a@h -setcookie b x", "has no '@'"),
+        ("-name a@h -setcookie b x", "is not a node name"),
         ("-name a@h -hidden maybe", "-hidden must be"),
         ("-name a@h -start_epmd", "-start_epmd takes one value"),
         ("-name a@h -start_epmd no", "-start_epmd must be true or false"),
@@ -302,6 +302,15 @@ def test_resolver_domain(tmp_path, content, domain):
 )
 def test_invalid_flags(flags, reason):
     assert reason in error_message(flags)
+
+
+@pytest.mark.parametrize("words", ["SECRET %SECRET", "SECRET@ SECRET", "@SECRET ''"])
+def test_error_for_a_stray_word_after_the_cookie_shows_neither(words):
+    with pytest.raises(ConfigurationError, match="followed by two words") as caught:
+        options(f"-name a@h -setcookie {words}")
+
+    assert "SECRET" not in str(caught.value)
+    assert caught.value.__context__ is None  # An error tracker could show that exception.
 
 
 def test_errors_do_not_show_cookies():
