@@ -14,7 +14,8 @@ from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import Hosts, says, stand_in
 from tests.support.platforms import needs_loopback_addresses
-from tests.support.process import until
+from tests.support.process import WAIT_TIMEOUT, until
+from tests.support.programs import skip_reason
 
 HOSTS = [f"host{number}.test" for number in range(20)]
 
@@ -71,6 +72,19 @@ async def test_fake_dns_outage_starts_a_limited_number_of_threads(hanging_lookup
     assert await resolve_host("127.0.0.1") == ["127.0.0.1"]  # An address does not wait.
     await trio.sleep(0.1)
     assert len(hanging_lookups) == MAX_LOOKUP_THREADS
+    nursery.cancel_scope.cancel()
+
+
+async def test_fake_dns_outage_of_peers_does_not_delay_postgres(hanging_lookups, nursery):
+    pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
+    from barnacle_trio.strategies._postgres.dsn import resolve
+
+    for number in range(MAX_LOOKUP_THREADS):
+        nursery.start_soon(resolve_host, f"host{number}.test")
+    await until(lambda: len(hanging_lookups) == MAX_LOOKUP_THREADS)
+
+    with trio.fail_after(WAIT_TIMEOUT):
+        assert await resolve({"host": "localhost"})
     nursery.cancel_scope.cancel()
 
 

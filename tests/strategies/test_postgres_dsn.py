@@ -1,6 +1,7 @@
 """Tests of connection strings for the `postgres` strategy: parsing, errors and secrecy."""
 
 import os
+import socket
 import subprocess
 import sys
 import traceback
@@ -195,11 +196,10 @@ async def test_only_hostnames_are_resolved(monkeypatch):
         with pytest.raises(OSError, match=r"."), trio.fail_after(20):
             await resolve({"host": host})
 
-    async def getaddrinfo(_host, _port, **_kwargs):
-        await trio.lowlevel.checkpoint()
+    def getaddrinfo(*_args):
         return [(0, 0, 0, "", (address, 0)) for address in ("fdaa::3", "10.0.0.1", "fdaa::3")]
 
-    monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     targets = await resolve({"host": "db.internal"})
     assert [target["hostaddr"] for target in targets] == ["fdaa::3", "10.0.0.1"]
 
