@@ -1,5 +1,6 @@
 """How Python gen_servers crash, restart and end."""
 
+import logging
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -106,6 +107,61 @@ async def test_exhausted_policy_raises_cause(single_node, autojump_clock):
         assert await down(single_node, ("server", A), 1) is NOPROC
         pid = await nursery.start(serve, echo, 0, ProcessExit)
         await exit_signal(single_node, pid, Atom("kill"))
+
+
+async def end_by_stop(node, pid, reason):
+    """Send the message that ``GenServer.stop(pid, reason)`` sends."""
+    async with node.open_mailbox() as mailbox:
+        await node.send(pid, (Atom("system"), (mailbox.pid, 1), (Atom("terminate"), reason)))
+        await mailbox.receive()
+
+
+async def end_by_exception(node, pid, reason):
+    assert await down(node, pid, reason) == reason
+
+
+async def exit_with(reason):
+    raise ProcessExit(reason)
+
+
+@pytest.mark.parametrize(
+    ("end", "reason", "is_reported"),
+    [
+        (end_by_stop, NORMAL, False),
+        (end_by_stop, (SHUTDOWN, 1), False),
+        (end_by_exception, SHUTDOWN, False),
+        (end_by_exception, (SHUTDOWN, Atom("over")), False),
+        (exit_signal, SHUTDOWN, False),
+        (exit_signal, Atom("bad"), True),
+        (end_by_exception, Atom("bad"), True),
+        (end_by_exception, [SHUTDOWN, Atom("over")], True),
+    ],
+)
+async def test_planned_last_exit_is_not_logged_as_a_crash(
+    end, reason, is_reported, single_node, caplog
+):
+    async def serve(task_status):  # noqa: ASYNC128 - passed on
+        with pytest.raises(ProcessExit) as caught:
+            await single_node.serve_process(
+                None,
+                exit_with,
+                restart_policy=RestartPolicy(max_restarts=0),
+                task_status=task_status,
+            )
+        assert caught.value.reason == reason
+
+    caplog.set_level(logging.INFO)
+    async with trio.open_nursery() as nursery:
+        await end(single_node, await nursery.start(serve), reason)
+
+    assert ("allows no more restarts" in caplog.text) == is_reported
+
+
+async def test_planned_exit_before_a_restart_is_logged(single_node, caplog):
+    async with serving(single_node, echo) as pid:
+        await exit_signal(single_node, pid, SHUTDOWN)
+
+    assert "it restarts" in caplog.text
 
 
 async def test_restart_delay_doubles_and_resets(single_node, autojump_clock):
