@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from barnacle_trio import Atom, Down, Exit, Pid, ProcessExit, open_node
+from barnacle_trio import Atom, Down, Exit, GlobalName, Pid, ProcessExit, open_node
 from barnacle_trio.distribution._connections import send_queue as sending
 from barnacle_trio.distribution._processes import signals
 from barnacle_trio.testing import open_memory_nodes
@@ -157,6 +157,16 @@ async def test_normal_exit_does_not_propagate(there):
         await other.end(NORMAL)
         await until(lambda: not table_entry(stays).links)
         assert not stays.ended
+
+
+@pytest.mark.parametrize("target", [("server", B), GlobalName("server"), "server", None])
+async def test_link_needs_a_pid(target, single_node):
+    async with single_node.open_mailbox() as mailbox:
+        with pytest.raises(TypeError, match="a link needs a Pid, got"):
+            mailbox.link(target)
+
+        mailbox.unlink(target)  # There is no such link, so this does nothing.
+        assert not mailbox.ended
 
 
 async def test_unlink_prevents_exit_signal(there):
