@@ -12,14 +12,22 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError, copy_exception
+from barnacle_trio._errors import (
+    CLOSED_BY_US_HINT,
+    ConnectError,
+    ProcessDown,
+    RemoteError,
+    copy_exception,
+)
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
 from barnacle_trio._formatting import safe_repr, shorten
+from barnacle_trio._names import NodeName
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio._util.unserved import describe_unserved
 from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.distribution._processes.inbox import Down
+from barnacle_trio.distribution._processes.links import NOCONNECTION
 from barnacle_trio.distribution._processes.mailbox import Mailbox
 from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT, Dest
 from barnacle_trio.distribution._protocol.control import GEN_CALL, GEN_CAST
@@ -51,7 +59,8 @@ class StreamReader:
     """An async iterator over the items of a stream. `Node.stream` creates it.
 
     Pass ``ref`` if the stream is open already, and the mailbox monitors its server.
-    ``runs_library`` says whether the node with a given name runs this library.
+    ``runs_library`` says whether the node with a given name runs this library, and
+    ``was_closed_by_us`` whether this node has closed the connection to it.
     """
 
     def __init__(
@@ -62,6 +71,7 @@ class StreamReader:
         window: Window,
         *,
         runs_library: Callable[[str], bool],
+        was_closed_by_us: Callable[[NodeName], bool],
         send: Callable[[Dest, Any], Awaitable[None]],
         send_nowait: Callable[[Dest, Any], None],
         ref: Reference | None = None,
@@ -76,6 +86,7 @@ class StreamReader:
         self._limits = limits
         self._window = window
         self._runs_library = runs_library
+        self._was_closed_by_us = was_closed_by_us
         self._send = send
         self._send_nowait = send_nowait
         self._ref = mailbox.monitor(dest) if ref is None else ref
@@ -240,6 +251,8 @@ class StreamReader:
         error = ProcessDown(reason, f"the process of the stream, {safe_repr(self._dest)},")
         if self.is_remote_function:  # Its caller has never seen the server's pid.
             error._subject = f"the worker at {self.node}"
+        if reason is NOCONNECTION and self._was_closed_by_us(NodeName(self.node)):
+            error._hint = CLOSED_BY_US_HINT
         return error
 
     def _gen_server_call(self, request: Any) -> Any:

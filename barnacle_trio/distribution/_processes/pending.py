@@ -58,5 +58,8 @@ class PendingReply:
     def reply(self, message: Any) -> None:
         """Handle a message that was sent to the call's reference."""
 
-    def down(self, reason: Any) -> None:
-        """Handle the exit of the called process, or the loss of its node."""
+    def down(self, reason: Any, hint: str | None = None) -> None:
+        """Handle the exit of the called process, or the loss of its node.
+
+        ``hint`` replaces the usual explanation of the reason in the caller's error.
+        """

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._errors import CLOSED_BY_US_HINT, ConfigurationError
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.model import JobState
@@ -303,7 +303,7 @@ class Processes:
         self._log.warning("[%s] ignored a signal whose sender belongs to node %s", peer, node)
         return False
 
-    def peer_gone(self, peer: NodeName) -> None:
+    def peer_gone(self, peer: NodeName, *, was_closed_by_us: bool) -> None:
         """Clean up after ``peer`` has disconnected.
 
         Calls to the peer fail. Each link to one of its processes, and each monitor that watches
@@ -311,7 +311,7 @@ class Processes:
         """
         for call in tuple(self.calls.values()):
             if call.peer == peer:
-                call.down(NOCONNECTION)
+                call.down(NOCONNECTION, CLOSED_BY_US_HINT if was_closed_by_us else None)
 
         self.monitors.fire_noconnection(peer)
         watches, links = self.table.pop_node(peer)
