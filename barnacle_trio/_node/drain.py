@@ -16,7 +16,7 @@ from barnacle_trio._jobs.protocol import SCOPE
 from barnacle_trio._names import NodeName
 from barnacle_trio._remote.workers import DRAINING_GROUP
 from barnacle_trio._status.tracker import Overview
-from barnacle_trio._util.user_code import DRAIN_CANCEL_DELAY
+from barnacle_trio._util.user_code import DRAIN_CANCEL_DELAY, let_drain_return
 from barnacle_trio.distribution._connections.accept import HandshakeServer
 from barnacle_trio.distribution._connections.connection import Connection
 from barnacle_trio.distribution._connections.dial import Dialler
@@ -128,7 +128,9 @@ class Drain:
             self._done.set()
 
         node.manager.closed = True
-        await trio.sleep(DRAIN_CANCEL_DELAY)
+        closes_at = trio.current_time() + DRAIN_CANCEL_DELAY
+        await let_drain_return()
+        await trio.sleep_until(closes_at)
         node.close()
 
     def _log_running_calls(self) -> None:

@@ -17,6 +17,8 @@ logger = logging.getLogger("barnacle_trio.barnacle")
 # Seconds between the end of a drain and raising an error in the tasks that are still waiting. The
 # delay gives the program time to cancel those tasks first.
 DRAIN_CANCEL_DELAY = 0.2
+# Passes of the event loop that such tasks also get; see `let_drain_return`.
+DRAIN_CANCEL_PASSES = 20
 
 # A Trio task, and the asyncio task for which it runs an operation. Child tasks inherit the pair.
 proxied_task: ContextVar[tuple[trio.lowlevel.Task, object] | None] = ContextVar(
@@ -29,6 +31,16 @@ def calling_task() -> object:
     task = trio.lowlevel.current_task()
     proxy, caller = proxied_task.get() or (None, None)
     return caller if proxy is task else task
+
+
+async def let_drain_return() -> None:
+    """Wait until the caller of a drain that has ended has had the chance to cancel its tasks.
+
+    `Barnacle.drain` needs several passes of the event loop to return. If each pass is slow, they
+    outlast `DRAIN_CANCEL_DELAY`, so this counts passes instead of seconds.
+    """
+    for _ in range(DRAIN_CANCEL_PASSES):
+        await trio.lowlevel.checkpoint()
 
 
 class log_cleanup_errors:
