@@ -51,6 +51,14 @@ def blocks(language):
     ]
 
 
+def block_with(language, *fragments):
+    """Return the only block in this language that contains all of the fragments."""
+    [block] = [
+        block for block in blocks(language) if all(text in block.text for text in fragments)
+    ]
+    return block
+
+
 def normalize(line):
     """Remove what varies between runs: numbers, padding and the codec in use."""
     line = re.sub("the (compiled|pure Python) codec.*", "the codec", line)
