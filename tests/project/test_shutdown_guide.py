@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import open_node, remote
-from tests.support.cli_lab import run_python
+from tests.support.cli_lab import environ, run_python, serving
 from tests.support.pages import block_with
 from tests.support.platforms import needs_posix
 from tests.support.process import ROOT, WAIT_TIMEOUT
@@ -68,3 +68,44 @@ async def test_asyncio_worker_finishes_its_call(number, tmp_path):
         result = await worker.end(None)
 
     assert result.code == 0, result
+
+
+PLAIN_INDEX_PAGES = {
+    "async def index_pages": "def index_pages",
+    "if is_draining():": "if trio.from_thread.run_sync(is_draining):",
+    "await trio.sleep": "time.sleep",
+}
+
+
+@pytest.mark.parametrize(
+    ("changes", "loop"),
+    [({}, "trio"), (PLAIN_INDEX_PAGES, "trio"), (PLAIN_INDEX_PAGES, "asyncio")],
+    ids=["async", "plain", "plain on asyncio"],
+)
+async def test_long_function_stops_when_its_worker_drains(changes, loop, tmp_path):
+    @remote
+    async def index_pages(start: int, end: int) -> int: ...
+
+    async def stop_worker():
+        await worker.line("indexed")
+        assert (await worker.end()).code == 0
+
+    source = block_with("py", "def index_pages").text
+    for old, new in {
+        **changes,
+        "  # Index the page here.": "; print('indexed', flush=True)",
+    }.items():
+        assert source.count(old) == 1
+        source = source.replace(old, new)
+    (tmp_path / "pages.py").write_text(f"import time\n{source}", encoding="utf-8")
+
+    env = environ(BARNACLE_COOKIE=COOKIE)
+    async with (
+        open_node("my_app@127.0.0.1", cookie=COOKIE) as node,
+        serving("pages", "--loop", loop, cwd=tmp_path, env=env) as worker,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(stop_worker)
+        next_page = await node.run(index_pages.options(node=worker.name), 0, 1_000_000)
+
+    assert next_page == worker.out.count("indexed")

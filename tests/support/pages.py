@@ -53,9 +53,7 @@ def blocks(language):
 
 def block_with(language, *fragments):
     """Return the only block in this language that contains all of the fragments."""
-    [block] = [
-        block for block in blocks(language) if all(text in block.text for text in fragments)
-    ]
+    [block] = [block for block in blocks(language) if all(text in block.text for text in fragments)]
     return block
 
 

@@ -1,0 +1,111 @@
+"""The manual's recipes for gen_servers, run as programs beside a real Elixir node."""
+
+import re
+
+import pytest
+
+from tests.project.test_elixir import elixir
+from tests.support.cli_lab import run_python
+from tests.support.pages import block_with, normalize
+
+pytestmark = pytest.mark.real_time
+
+COOKIE = "my_cookie"
+ELIXIR_NAME = "my_elixir@127.0.0.1"
+
+WAIT_FOR_LOBBY = """
+lobby = {:lobby, :"my_app@127.0.0.1"}
+Enum.find(Stream.interval(20), fn _ ->
+  try do
+    :sys.get_state(lobby)
+  catch
+    :exit, _ -> false
+  end
+end)
+"""
+END_MATCHES = """
+exit_reason = fn ref -> receive do: ({:DOWN, ^ref, _, _, reason} -> reason) end
+
+player = spawn(fn -> receive do: (:leave -> :ok) end)
+match = GenServer.call(lobby, player)
+ref = Process.monitor(match)
+{:error, {:python_error, "TypeError", _}} = GenServer.call(match, "no number")
+2 = GenServer.call(match, 2)
+send(player, :leave)
+:shutdown = exit_reason.(ref)
+
+# The player has already ended.
+true = exit_reason.(Process.monitor(GenServer.call(lobby, player))) in [:shutdown, :noproc]
+"""
+
+ROOM = """
+defmodule Room do
+  use GenServer
+
+  def init(owner), do: {:ok, owner}
+
+  def handle_call(:join, {pid, _tag}, owner) do
+    Process.monitor(pid)
+    send(pid, {:early, 1})
+    Process.send_after(self(), {:push, pid}, 50)
+    {:reply, :welcome, owner}
+  end
+
+  def handle_info({:push, pid}, owner) do
+    send(pid, :tick)
+    {:noreply, owner}
+  end
+
+  def handle_info({:DOWN, _, _, _, reason}, owner) do
+    send(owner, {:left, reason})
+    {:noreply, owner}
+  end
+end
+
+{:ok, _} = GenServer.start(Room, self(), name: :room)
+receive do: ({:left, reason} -> IO.inspect(reason))
+"""
+LEAVE_AFTER_TICK = """\
+            print(message)
+            if message == Atom("tick"):
+                break
+        try:
+            await call_as(node, mailbox, ("nobody", ROOM[1]), 1)
+        except ProcessDown as error:
+            print(error.reason)
+"""
+
+
+def write_program(block, old, new, folder):
+    assert block.text.count(old) == 1
+    (folder / "program.py").write_text(block.text.replace(old, new), encoding="utf-8")
+    return folder / "program.py"
+
+
+async def test_server_for_each_match_ends_quietly(mapper, tmp_path):
+    block = block_with("py", "class Match:")
+    session = re.findall(r"^iex> (.*)\n(.*)$", block.session, re.MULTILINE)
+    replay = "\n".join(f"IO.inspect({expression})" for expression, _ in session)
+    link = "process.link(self.player)"
+    path = write_program(block, link, f"{link}; print('started', flush=True)", tmp_path)
+
+    async with run_python(path) as program:
+        printed = await elixir(WAIT_FOR_LOBBY + replay + END_MATCHES, ELIXIR_NAME, COOKIE)
+        assert program.process.poll() is None, program.err
+        result = await program.end()
+
+    assert list(map(normalize, printed)) == [normalize(shown) for _, shown in session]
+    assert result.out.splitlines() == ["started"] * 3, "no match is restarted"
+    assert re.findall(r"^\[a process\] (.*)", result.err, re.MULTILINE) == ["a call failed"]
+
+
+async def test_mailbox_subscribes_to_a_server_that_monitors_its_caller(mapper, tmp_path):
+    block = block_with("py", "async def call_as")
+    path = write_program(block, "            print(message)\n", LEAVE_AFTER_TICK, tmp_path)
+
+    async with run_python(path) as program:
+        assert await elixir(ROOM, ELIXIR_NAME, COOKIE) == [":normal"]
+        result = await program.end(None)
+
+    assert result.code == 0, result
+    assert result.out.splitlines() == ["welcome", "(Atom('early'), 1)", "tick", "noproc"]
