@@ -22,8 +22,11 @@ job "my-app" {
     }
 
     task "node" {
-      driver       = "raw_exec"
-      kill_timeout = "30s" # main.py drains for up to 20 seconds
+      driver = "raw_exec"
+
+      # main.py drains for up to 20 seconds. For a longer timeout, also raise max_kill_timeout in the
+      # configuration of each Nomad client. It caps this value, and is 30 seconds by default.
+      kill_timeout = "30s"
 
       config {
         command = var.python
