@@ -310,6 +310,8 @@ def _parse_cookies(flags: Flags, own_name: NodeName) -> tuple[str | None, Mappin
 
 def _parse_hidden(flags: Flags) -> bool:
     arguments = next(_occurrences(flags, "hidden"), ["false"])
+    if len(arguments) > 1:  # Do not quote them: they may be a mistyped -setcookie and its cookie.
+        raise ConfigurationError(f"-hidden takes at most one value, got {len(arguments)}")
     return _parse_choice(("true", "false"), "-hidden", " ".join(arguments) or "true") == "true"
 
 

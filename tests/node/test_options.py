@@ -314,5 +314,6 @@ def test_error_for_a_stray_word_after_the_cookie_shows_neither(words):
 
 
 def test_errors_do_not_show_cookies():
+    assert "SECRET" not in error_message("-name a@h -hidden setcookie SECRET")
     for more in ("-name a@h -setcookie SECRET2", "-name a@h -setcookie SECRET3 x y", ""):
         assert "SECRET" not in error_message(f"-setcookie SECRET {more}")
