@@ -8,6 +8,7 @@ import traceback
 
 import pytest
 import trio
+import trio.testing
 
 from barnacle_trio import ConfigurationError, postgres
 from tests.support.programs import require_libpq, skip_reason
@@ -196,7 +197,12 @@ async def test_only_hostnames_are_resolved(monkeypatch):
         with pytest.raises(OSError, match=r"."), trio.fail_after(20):
             await resolve({"host": host})
 
-    def getaddrinfo(*_args):
+    with trio.testing.assert_checkpoints():
+        await resolve({"host": "127.0.0.1"})
+
+    def getaddrinfo(*args):
+        if args[-1] == socket.AI_NUMERICHOST:
+            raise socket.gaierror("this is not an address")
         return [(0, 0, 0, "", (address, 0)) for address in ("fdaa::3", "10.0.0.1", "fdaa::3")]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
