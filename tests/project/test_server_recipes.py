@@ -37,6 +37,12 @@ send(player, :leave)
 # The player has already ended.
 true = exit_reason.(Process.monitor(GenServer.call(lobby, player))) in [:shutdown, :noproc]
 """
+PRINT_STARTS = {"(self.player)": "(self.player); print('started', flush=True)"}
+LINK_TO_PLAYER = {
+    "process.monitor": "process.trap_exits = True; process.link",
+    "Atom, Down,": "Atom, Exit,",
+    "(message, Down)": "(message, Exit)",
+}
 
 ROOM = """
 defmodule Room do
@@ -76,18 +82,22 @@ LEAVE_AFTER_TICK = """\
 """
 
 
-def write_program(block, old, new, folder):
-    assert block.text.count(old) == 1
-    (folder / "program.py").write_text(block.text.replace(old, new), encoding="utf-8")
+def write_program(block, changes, folder):
+    source = block.text
+    for old, new in changes.items():
+        assert source.count(old) == 1
+        source = source.replace(old, new)
+
+    (folder / "program.py").write_text(source, encoding="utf-8")
     return folder / "program.py"
 
 
-async def test_server_for_each_match_ends_quietly(mapper, tmp_path):
+@pytest.mark.parametrize("changes", [{}, LINK_TO_PLAYER], ids=["monitor", "link"])
+async def test_server_for_each_match_ends_quietly(changes, mapper, tmp_path):
     block = block_with("py", "class Match:")
     session = re.findall(r"^iex> (.*)\n(.*)$", block.session, re.MULTILINE)
     replay = "\n".join(f"IO.inspect({expression})" for expression, _ in session)
-    link = "process.link(self.player)"
-    path = write_program(block, link, f"{link}; print('started', flush=True)", tmp_path)
+    path = write_program(block, changes | PRINT_STARTS, tmp_path)
 
     async with run_python(path) as program:
         printed = await elixir(WAIT_FOR_LOBBY + replay + END_MATCHES, ELIXIR_NAME, COOKIE)
@@ -101,7 +111,7 @@ async def test_server_for_each_match_ends_quietly(mapper, tmp_path):
 
 async def test_mailbox_subscribes_to_a_server_that_monitors_its_caller(mapper, tmp_path):
     block = block_with("py", "async def call_as")
-    path = write_program(block, "            print(message)\n", LEAVE_AFTER_TICK, tmp_path)
+    path = write_program(block, {"            print(message)\n": LEAVE_AFTER_TICK}, tmp_path)
 
     async with run_python(path) as program:
         assert await elixir(ROOM, ELIXIR_NAME, COOKIE) == [":normal"]
@@ -109,3 +119,16 @@ async def test_mailbox_subscribes_to_a_server_that_monitors_its_caller(mapper, t
 
     assert result.code == 0, result
     assert result.out.splitlines() == ["welcome", "(Atom('early'), 1)", "tick", "noproc"]
+
+
+async def test_subscriber_notices_the_end_of_the_server(mapper, tmp_path):
+    path = write_program(block_with("py", "async def call_as"), {}, tmp_path)
+    stop_after_tick = ROOM.replace(
+        "send(pid, :tick)", "send(pid, :tick); send(owner, {:left, :ok})"
+    )
+
+    async with run_python(path) as program:
+        await elixir(stop_after_tick, ELIXIR_NAME, COOKIE)
+        result = await program.end(None)
+
+    assert (result.code, result.out.splitlines()[0]) == (0, "welcome"), result
