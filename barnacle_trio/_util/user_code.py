@@ -17,7 +17,8 @@ logger = logging.getLogger("barnacle_trio.barnacle")
 # Seconds between the end of a drain and raising an error in the tasks that are still waiting. The
 # delay gives the program time to cancel those tasks first.
 DRAIN_CANCEL_DELAY = 0.2
-# Passes of the event loop that such tasks also get; see `let_drain_return`.
+# The delay also lasts at least this many passes of the event loop. `Barnacle.drain` needs fewer
+# than half of them to return, and the rest are a margin for the program.
 DRAIN_CANCEL_PASSES = 20
 
 # A Trio task, and the asyncio task for which it runs an operation. Child tasks inherit the pair.
@@ -34,7 +35,7 @@ def calling_task() -> object:
 
 
 async def let_drain_return() -> None:
-    """Wait until the caller of a drain that has ended has had the chance to cancel its tasks.
+    """Yield to the event loop often enough for the caller of a finished drain to cancel its tasks.
 
     `Barnacle.drain` needs several passes of the event loop to return. If each pass is slow, they
     outlast `DRAIN_CANCEL_DELAY`, so this counts passes instead of seconds.

@@ -28,6 +28,7 @@ from barnacle_trio import (
     supervise,
 )
 from barnacle_trio.testing import open_memory_nodes
+from tests.distribution.processes.test_gen_server_ends import exit_signal
 from tests.support.memory_pairs import A, B
 from tests.support.process import WAIT_TIMEOUT
 
@@ -208,8 +209,13 @@ async def shut_down_on_asyncio(call_peer):
 @pytest.mark.parametrize(
     "shut_down", [shut_down_on_trio, shut_down_under_supervise, shut_down_on_asyncio]
 )
-def test_no_task_fails_and_the_served_call_is_answered(shut_down, kind, autojump_clock):
+def test_no_task_fails_and_the_served_call_is_answered(
+    shut_down, kind, autojump_clock, monkeypatch
+):
     """A task that fails ends the program with its error. The peer checks the served call."""
+    # As on a very slow machine, the last tasks' delay is over before the drain has returned.
+    monkeypatch.setattr("barnacle_trio._node.drain.DRAIN_CANCEL_DELAY", 0)
+
     if shut_down is shut_down_on_asyncio:
         asyncio.run(shut_down(CALLING_TASKS[kind]))
     else:
@@ -231,6 +237,22 @@ async def test_call_in_flight_says_who_closed_the_connection(closer, hint, kind,
             await CALLING_TASKS[kind](node)
 
     assert caught.value.reason == Atom("noconnection")
+
+
+async def test_stream_does_not_blame_an_earlier_disconnect(a, b, nursery):
+    async def stall_after_one_item(_argument):
+        yield 1
+        await trio.sleep_forever()
+
+    server = await nursery.start(b.serve_stream, "items", stall_after_one_item)
+    await a.connect(B)
+    await a.disconnect(B)
+
+    async with a.stream(server, None) as items:
+        await anext(items)
+        await exit_signal(b, server, Atom("noconnection"))  # as from a link to a third node
+        with pytest.raises(ProcessDown, match="the connection was lost"):
+            await anext(items)
 
 
 async def wait_for_lock(node):
