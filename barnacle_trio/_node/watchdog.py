@@ -126,9 +126,14 @@ def _watch() -> None:
         now = time.monotonic()
         # If this thread is late too, the whole process was suspended, and no code is to blame.
         if now - previous < 4 * CHECK_INTERVAL:
-            for monitor in tuple(_monitors):
-                monitor.check(now)
+            _check_loops(now)
         previous = now
+
+
+def _check_loops(now: float) -> None:
+    # Inside `_watch`, which never returns, the variable `monitor` would keep a closed node alive.
+    for monitor in tuple(_monitors):
+        monitor.check(now)
 
 
 def _reset_after_fork() -> None:

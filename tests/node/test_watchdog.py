@@ -2,10 +2,12 @@
 
 import asyncio
 import copy
+import gc
 import importlib
 import sys
 import threading
 import time
+import weakref
 from contextlib import asynccontextmanager
 from functools import partial
 from socket import SO_SNDBUF, SOL_SOCKET
@@ -126,6 +128,23 @@ async def test_keepalive_is_time_limited(monkeypatch):
     async with open_both() as (node, other):
         with pytest.raises(ProcessDown, match="noconnection"):
             await node.call(("work", other.name), 7)
+
+
+async def test_closed_node_is_freed(monkeypatch):
+    checked = weakref.WeakSet()
+    monkeypatch.setattr(watchdog.LoopMonitor, "check", lambda monitor, _now: checked.add(monitor))
+
+    async def run_node():
+        async with open_node(unique("py"), cookie=COOKIE) as node:
+            monitor = node._runtime.view.loop_monitor
+            await until(lambda: monitor in checked)
+        return weakref.ref(monitor)
+
+    def is_freed(reference):
+        gc.collect()
+        return reference() is None
+
+    await until(partial(is_freed, await run_node()))
 
 
 def report_stall(monitor):
