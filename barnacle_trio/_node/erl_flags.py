@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import logging
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
@@ -19,6 +20,7 @@ logger = logging.getLogger("barnacle_trio.node")
 
 _VARIABLES = ("ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS")  # In the order of erl's command line.
 _WHITESPACE = frozenset(" \t\n\v\f\r")  # As defined by C's isspace().
+_QUOTED_COOKIE = re.compile(r"(?<=\s-setcookie)\s.*", re.DOTALL)
 _MAX_FILE_BYTES = 1 << 20
 _MAX_FILE_DEPTH = 16  # The limit on nested argument files.
 _HARMLESS_BOM_PREFIXES = (
@@ -96,8 +98,17 @@ def erl_flags(environ: Mapping[str, str]) -> Flags:
                 arguments = []
                 flags.append((word[1:], arguments))
             elif arguments is not None:
-                arguments.append(word)
+                flag, _ = flags[-1]
+                arguments.append(word if flag == "setcookie" else _hide_cookie(word))
     return flags
+
+
+def _hide_cookie(argument: str) -> str:
+    """Remove the cookie from an argument that has swallowed ``-setcookie`` and what follows it.
+
+    An unclosed quote has that effect. The argument is then invalid, and its error quotes it.
+    """
+    return _QUOTED_COOKIE.sub(" ...", argument)
 
 
 def _expand_args_files(words: Iterable[str], depth: int = 0) -> Iterator[str]:
@@ -111,7 +122,7 @@ def _expand_args_files(words: Iterable[str], depth: int = 0) -> Iterator[str]:
         path = next(remaining, None)
         if path is None or depth == _MAX_FILE_DEPTH:
             raise ConfigurationError("-args_file must name a file that does not include itself")
-        text = _read_args_file(path)
+        text = _read_args_file(_hide_cookie(path))
         # In a file, `-extra` skips only the rest of that file.
         inner = takewhile(lambda file_word: file_word != "-extra", split_words(text, comments=True))
         yield from _expand_args_files(inner, depth + 1)

@@ -313,6 +313,30 @@ def test_error_for_a_stray_word_after_the_cookie_shows_neither(words):
     assert caught.value.__context__ is None  # An error tracker could show that exception.
 
 
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "-name 'a@h",
+        "-sname 'a",
+        "-name a@h -hidden 'true",
+        "-name a@h -proto_dist 'inet_tcp",
+        "-name a@h -kernel net_ticktime '60",
+        "-name a@h -kernel inet_dist_use_interface '{127,0,0,1}",
+        "-args_file 'vm.args",
+    ],
+)
+@pytest.mark.parametrize("separator", [" ", "\n"], ids=["space", "line break"])
+def test_error_for_an_unclosed_quote_does_not_show_the_cookie(flags, separator):
+    with pytest.raises(ConfigurationError, match=r"-setcookie \.\.\.") as caught:
+        options(f"{flags}{separator}-setcookie SECRET")
+
+    assert "SECRET" not in f"{caught.value} {caught.value.__context__}"
+
+
+def test_cookie_may_contain_the_name_of_its_flag():
+    assert options("-name a@h -setcookie 'one -setcookie two").cookie == "one -setcookie two"
+
+
 def test_errors_do_not_show_cookies():
     assert "SECRET" not in error_message("-name a@h -hidden setcookie SECRET")
     for more in ("-name a@h -setcookie SECRET2", "-name a@h -setcookie SECRET3 x y", ""):
