@@ -4,9 +4,11 @@ The parts that Trio and asyncio share use AnyIO.
 """
 
 import asyncio
+import gc
 import itertools
+import weakref
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import anyio
@@ -237,6 +239,31 @@ async def test_call_in_flight_says_who_closed_the_connection(closer, hint, kind,
             await CALLING_TASKS[kind](node)
 
     assert caught.value.reason == Atom("noconnection")
+
+
+async def test_failed_rpc_frees_its_caller_without_the_garbage_collector(autojump_clock):
+    class LocalVariable:
+        pass
+
+    async def close_connection():
+        await trio.sleep(1)
+        await node.disconnect(B)
+
+    async def call():
+        variable = LocalVariable()
+        with suppress(ProcessDown):
+            await CALLING_TASKS["rpc"](node)
+        return weakref.ref(variable)
+
+    async with open_nodes_with_silent_peer() as (node, _peer), trio.open_nursery() as nursery:
+        nursery.start_soon(close_connection)
+        gc.disable()
+        try:
+            reference = await call()
+            await trio.sleep(1)
+            assert reference() is None
+        finally:
+            gc.enable()
 
 
 async def test_stream_does_not_blame_an_earlier_disconnect(a, b, nursery):
