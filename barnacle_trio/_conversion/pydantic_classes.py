@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from inspect import getattr_static
 from types import SimpleNamespace
 from typing import Any
 
 from barnacle_trio._errors import ConfigurationError
 from .hints import class_of, imported_class, is_subclass
+from .pydantic_aliases import AliasConstructor, accepts_names, has_aliases, move_to_paths
 
 # If a core schema has one of these keys or key-value pairs, validation may change the value.
 _CHANGING_KEYS = (
@@ -42,9 +44,13 @@ def is_pydantic_field(default: Any) -> bool:
     return is_field and hasattr(default, "metadata")  # Pydantic 1 has a different class there.
 
 
+def _pydantic_version() -> tuple[int, ...]:
+    return tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))
+
+
 def require_usable(model: Any) -> None:
-    version = sys.modules["pydantic"].VERSION
-    if tuple(map(int, version.split(".")[:2])) < (2, 11):  # 2.11 added `by_name`.
+    if _pydantic_version() < (2, 11):  # 2.11 added `by_name`.
+        version = sys.modules["pydantic"].VERSION
         raise ConfigurationError(f"{model.__name__} needs pydantic 2.11 or later, got {version}")
     if model.model_rebuild(raise_errors=False) is False:
         raise ConfigurationError(
@@ -54,9 +60,16 @@ def require_usable(model: Any) -> None:
 
 def input_builder(fields: Mapping[str, Any], config: Mapping[str, Any]) -> Callable[..., Any]:
     """Return a function that moves the values of pydantic fields to where their aliases point."""
+    if accepts_names(config):
+        return dict
+    paths = _alias_paths(fields, config)
+    return partial(move_to_paths, paths) if has_aliases(paths) else dict
+
+
+def _alias_paths(fields: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Return for each field the keys that lead to its value in the constructor's input."""
     paths: dict[str, list[Any]] = {name: [name] for name in fields}
-    accepts_names = config.get("validate_by_name") or config.get("populate_by_name")
-    if config.get("validate_by_alias") is not False and not accepts_names:
+    if config.get("validate_by_alias") is not False:
         generator = config.get("alias_generator")
         for name, field in fields.items():
             given = field.validation_alias
@@ -66,18 +79,7 @@ def input_builder(fields: Mapping[str, Any], config: Mapping[str, Any]) -> Calla
             aliases = getattr(given, "choices", [given or name])
             alias = min(aliases, key=lambda alias: len(getattr(alias, "path", ())))
             paths[name] = getattr(alias, "path", [alias])
-
-    def build(values: dict[str, Any]) -> dict[str, Any]:
-        inputs: dict[str, Any] = {}
-        # Long paths come first, so that one that leads into another field never modifies its value.
-        for name in sorted(values, key=lambda name: -len(paths[name])):
-            parent = inputs
-            for key in paths[name][:-1]:
-                parent = parent.setdefault(key, {})
-            parent[paths[name][-1]] = values[name]
-        return inputs
-
-    return dict if all(path == [name] for name, path in paths.items()) else build
+    return paths
 
 
 def _generate_alias(generator: Any, name: str) -> Any:
@@ -89,6 +91,36 @@ def _generate_alias(generator: Any, name: str) -> Any:
 
 
 def model_constructor(model: Any) -> Callable[[dict[str, Any]], Any]:
+    validate = _model_validator(model)
+    if _ignores_by_name(model) and not is_sqlmodel(model):
+        paths = _alias_paths(model.model_fields, model.model_config)
+        constructor = AliasConstructor(model, validate, paths)
+        if constructor.is_needed:
+            return constructor.create
+    return validate
+
+
+def _ignores_by_name(model: Any) -> bool:
+    """Return whether pydantic forgets ``by_name`` before it reads the fields of ``model``."""
+    if model.__pydantic_custom_init__:
+        return True
+    return _pydantic_version() < (2, 14) and _is_wrapped(model, model.__pydantic_core_schema__)
+
+
+def _is_wrapped(model: Any, schema: Mapping[str, Any]) -> bool:
+    """Return whether a core schema has a wrap validator around ``model`` itself."""
+    for outermost in (schema, *schema.get("definitions", ())):  # A recursive model is a definition.
+        layer = outermost
+        is_wrapped = False
+        while layer["type"] != "model" and "schema" in layer:
+            is_wrapped |= layer["type"] == "function-wrap"
+            layer = layer["schema"]
+        if layer.get("cls") is model:
+            return is_wrapped
+    return False
+
+
+def _model_validator(model: Any) -> Callable[[dict[str, Any]], Any]:
     base_model = sys.modules["pydantic.main"].BaseModel
     if getattr_static(model, "model_validate") is getattr_static(base_model, "model_validate"):
         # This is all that the method does, and calling the method would take half as long again.

@@ -306,6 +306,21 @@ async def test_structs_string_keys_and_keywords(node, elixir):
         """)
 
 
+async def test_model_with_alias_and_own_init(node, elixir):
+    class Query(pydantic.BaseModel):
+        page_size: int = pydantic.Field(10, alias="pageSize")
+
+        def __init__(self, **data):
+            super().__init__(**data)
+
+    @remote(name="search")
+    async def search(query: Query) -> Query:
+        return query
+
+    async with serving(node, search):
+        await elixir.check("assert Python.run!(:search, [%{page_size: 50}]) == %{page_size: 50}")
+
+
 async def test_bad_arguments(node, elixir):
     async with serving(node, discount):
         await elixir.check(f"""{ORDER}
