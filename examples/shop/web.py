@@ -5,6 +5,7 @@ GET /           returns the number of open orders, and of finished orders per in
 """
 
 import json
+import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -37,7 +38,11 @@ async def serve_customer(orders: Orders, stream: trio.SocketStream) -> None:
         try:
             with trio.fail_after(REQUEST_TIMEOUT):
                 method, path, body = await read_request(connection, stream)
-                status, text = await respond(orders, method, path, body)
+                try:
+                    status, text = await respond(orders, method, path, body)
+                except sqlite3.Error as error:
+                    print(f"cannot serve a customer: {error}", flush=True)
+                    status, text = 503, b"the database has failed; try again later\n"
 
                 headers = [("Content-Length", str(len(text))), ("Connection", "close")]
                 head = connection.send(h11.Response(status_code=status, headers=headers))
