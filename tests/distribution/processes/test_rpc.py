@@ -138,6 +138,18 @@ async def test_remote_exceptions_are_raised(stage):
     assert error.stack[0][:2] == (Atom("lists"), Atom("nothing"))
 
 
+async def test_error_names_the_function_but_not_its_arguments(stage):
+    for call, text in [
+        (("String", "upcase", "secret"), "undef: String:upcase/1"),
+        (("lists", "sort", 1, 2, 3), "undef: lists:sort/3"),
+        (("lists", "sort"), "undef: lists:sort/0"),
+        (("lists", "last", "secret"), "function_clause: lists:last/1"),
+    ]:
+        error = await stage.fails(RemoteError, *call)
+        assert str(error) == f"error: {text} (at {error.node})"
+        assert error.message == ""
+
+
 OK = Atom("ok")
 EOF = Atom("eof")
 ERROR = Atom("error")

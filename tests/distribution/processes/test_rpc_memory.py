@@ -422,3 +422,21 @@ async def test_failing_spawn_is_logged_once(a, b, caplog):
         assert await a.rpc(B, "m", "echo") == ()
     assert caplog.text.count("called m:crash/0") == 1  # The others are rate-limited.
     assert "ValueError: broken" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("stack", "suffix"),
+    [
+        ([(Atom("m"), Atom("f"), 2, [])], ": m:f/2"),
+        ([(Atom("m\n"), Atom("\x1b"), [], [])], r": m\n:\x1b/0"),
+        ([(Atom("m" * 255), Atom("f"), [], [])], f": {'m' * 200}.../0"),
+        ([(Atom("m"), Atom("f"), 10**5000, [])], ""),
+        ([(Atom("m"), Atom("f"), b"secret", [])], ""),
+        ([(b"secret", Atom("f"), [], [])], ""),
+        ([1], ""),
+        (None, ""),
+    ],
+    ids=["arity", "escaped", "long", "huge arity", "no arity", "no atom", "no frame", "no list"],
+)
+def test_text_of_undef_with_unusual_stack(stack, suffix):
+    assert str(RemoteError("error", Atom("undef"), stack)) == f"error: undef{suffix}"
