@@ -261,7 +261,7 @@ async def test_refused_namesake_does_not_affect_owner(nursery, port, node_port):
     mapper = Epmd(port=port)
     async with lab.open_member(mapper, ONE, node_port):
         for client in (mapper, Epmd(port=port)):
-            with pytest.raises(NameTakenError, match="'one' is taken"):
+            with pytest.raises(NameTakenError, match=r"'one' is taken.*before the @.*FixedPort"):
                 await nursery.start(lab.serving(client, ONE, 2222))
         with trio.move_on_after(1) as waiting:  # with the same port, the owner seems to drain
             await nursery.start(lab.serving(mapper, ONE, node_port))
