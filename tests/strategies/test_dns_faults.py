@@ -247,6 +247,21 @@ async def test_unusual_responses(autojump_clock, script, expected, error):
     assert reason(answer) is None if error is None else error in reason(answer)
 
 
+@pytest.mark.parametrize("length", [7, 8])
+async def test_error_states_the_longest_chain_of_aliases(autojump_clock, length):
+    def script(query, tcp):
+        last = "x" * length + "app.test"
+        if query.question[0].name.to_text(omit_final_dot=True) == last:
+            return [reply(query, f"{last} 60 IN A 10.0.0.1")]
+        return _endless(query, tcp)
+
+    answer = await answer_of(script)
+    if length == 7:
+        assert kind_and_hosts(answer) == ("complete", {"10.0.0.1"})
+    else:
+        assert "more than 7 aliases in a row" in reason(answer)
+
+
 async def test_truncated_response_retries_over_tcp(autojump_clock):
     def script(query, tcp):
         whole = reply(query, *[f"app.test 60 IN A 10.0.0.{index}" for index in range(1, 101)])

@@ -51,7 +51,7 @@ from .system import (
 logger = logging.getLogger("barnacle_trio.strategies")
 
 # How many CNAME records to follow with further queries, if the server does not follow them.
-MAX_ALIASES = 8
+MAX_ALIASES = 7
 
 # If a lookup returns more hosts than this, the answer is partial.
 MAX_HOSTS = 10_000
@@ -323,7 +323,7 @@ async def query_records(resolver: Resolver, name: Name, rdtype: str) -> tuple[Rd
         ) from error
 
     target = name
-    for _ in range(MAX_ALIASES):
+    for _ in range(1 + MAX_ALIASES):  # The first query is for the name itself.
         try:
             answer = await resolver.resolve(
                 target,
