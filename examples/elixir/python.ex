@@ -160,6 +160,9 @@ defmodule Python do
   # With a window of one byte, all items of a stream arrive as replies.
   @window 1
 
+  @no_name_hint "this node has no name, so it cannot connect to a worker " <>
+                  "(start it with --name or --sname)"
+
   # With either of these messages, a worker promises that it will not run the job.
   @not_started [{:returned, [@job_id]}, {:closing, []}]
 
@@ -658,11 +661,15 @@ defmodule Python do
 
     cond do
       Enum.any?(groups, &(members(call, &1) != [])) -> nil
+      needs_name?(call) -> @no_name_hint
       node == nil -> "no connected node serves it (served: #{list_served(call)})"
       connected?(node) -> "#{node} does not serve it (served: #{list_served(call)})"
       true -> "#{node} is not connected"
     end
   end
+
+  # A node without a name can still call workers of its own, such as the fakes in a test.
+  defp needs_name?(call), do: not Node.alive?() and list_served(call) == "none"
 
   defp list_served(call) do
     served =

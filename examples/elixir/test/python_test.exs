@@ -44,6 +44,14 @@ defmodule PythonTest do
                    fn -> Python.run!(:ecko, [], [], timeout: 10) end
     end
 
+    test "a timeout says that this node has no name" do
+      for options <- [[], [node: :"shop@127.0.0.1"]] do
+        assert {:error, error} = Python.run(:echo, [], [], [timeout: 10] ++ options)
+        assert error.reason == :timeout
+        assert error.hint =~ "this node has no name"
+      end
+    end
+
     test "a call that a worker holds is not overloaded" do
       fake_worker(:held, fn _job -> :unknown end)
       assert {:error, error} = Python.run(:held, [], [], start_timeout: 800, timeout: 1000)

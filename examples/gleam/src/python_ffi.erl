@@ -19,6 +19,10 @@
 -define(NO_LIMIT, (1 bsl 62)).
 -define(MAX_WAIT_MS, 16#FFFFFFFF). % The longest timeout that `receive` accepts.
 
+-define(NO_NAME_HINT,
+    "this node has no name, so it cannot connect to a worker (set -name or -sname in ERL_FLAGS)"
+).
+
 identity(Value) -> Value.
 
 encode_arguments({arguments, Reversed, Keywords}) ->
@@ -161,8 +165,11 @@ warn_if_unserved(Call, Event) ->
 explain(#{kind := Kind, name := Name, target := Target} = Call) ->
     Served = served(Call),
     Connected = [{on_node, atom_to_binary(Node)} || Node <- nodes([this, connected])],
+    %% A node without a name can still call workers of its own, such as the fakes in a test.
+    NeedsName = not is_alive() andalso Served =:= [],
     case {lists:member({Name, Kind}, Served), lists:member(Target, Connected), Target} of
         {true, _, _} -> [];
+        _ when NeedsName -> [": ", ?NO_NAME_HINT];
         {_, _, any_node} -> [": no connected node serves it", list_served(Served)];
         {_, true, {on_node, Node}} -> [": ", Node, " does not serve it", list_served(Served)];
         {_, false, {on_node, Node}} -> [": ", Node, " is not connected"]

@@ -13,6 +13,7 @@ pub fn main() -> Nil {
   assert python.run(python.function("any")) == Error(PgNotStarted)
   start_pg()
 
+  overloaded_says_that_this_node_has_no_name()
   worker_learns_the_time_left()
   overloaded_lists_the_served_names()
   held_call_is_not_overloaded()
@@ -20,6 +21,13 @@ pub fn main() -> Nil {
   returned_call_is_overloaded()
   call_asks_only_some_of_many_idle_workers()
   call_finds_the_only_idle_worker()
+}
+
+fn overloaded_says_that_this_node_has_no_name() -> Nil {
+  let assert Error(Overloaded(reason)) = try_run("any")
+  assert reason
+    == "no worker has started function \"any\" in time: this node has no name, "
+    <> "so it cannot connect to a worker (set -name or -sname in ERL_FLAGS)"
 }
 
 fn worker_learns_the_time_left() -> Nil {
