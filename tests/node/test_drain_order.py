@@ -29,7 +29,7 @@ from barnacle_trio import (
     remote,
     supervise,
 )
-from barnacle_trio.testing import open_memory_nodes
+from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.distribution.processes.test_gen_server_ends import exit_signal
 from tests.support.memory_pairs import A, B
 from tests.support.process import WAIT_TIMEOUT
@@ -239,6 +239,25 @@ async def test_call_in_flight_says_who_closed_the_connection(closer, hint, kind,
             await CALLING_TASKS[kind](node)
 
     assert caught.value.reason == Atom("noconnection")
+
+
+@pytest.mark.parametrize("reason", ["silent", "left"])
+async def test_node_is_not_blamed_for_a_silent_or_departed_peer(reason, autojump_clock, nursery):
+    network = MemoryNetwork()
+
+    async def run_peer(task_status):
+        async with network.open_node(B) as peer:
+            with peer.expose({("module", "function"): never_reply}):
+                task_status.started()
+                await trio.sleep(1)
+                if reason == "silent":
+                    network.cut(A, B)
+                    await trio.sleep_forever()
+
+    await nursery.start(run_peer)
+    async with network.open_node(A) as node:
+        with pytest.raises(ProcessDown, match="the connection was lost"):
+            await CALLING_TASKS["rpc"](node)
 
 
 async def test_failed_rpc_frees_its_caller_without_the_garbage_collector(autojump_clock):
