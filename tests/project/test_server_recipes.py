@@ -37,6 +37,8 @@ send(player, :leave)
 # The player has already ended.
 true = exit_reason.(Process.monitor(GenServer.call(lobby, player))) in [:shutdown, :noproc]
 """
+BAD_REQUEST = "{:error, {:python_error, _, _}} = GenServer.call(lobby, :join)"
+FAIL_TO_RECORD = {"await trio.sleep(0.01)": "raise OSError('the database is down')"}
 PRINT_STARTS = {"(self.player)": "(self.player); print('started', flush=True)"}
 LINK_TO_PLAYER = {
     "process.monitor": "process.trap_exits = True; process.link",
@@ -107,6 +109,17 @@ async def test_server_for_each_match_ends_quietly(changes, mapper, tmp_path):
     assert list(map(normalize, printed)) == [normalize(shown) for _, shown in session]
     assert result.out.splitlines() == ["started"] * 3, "no match is restarted"
     assert re.findall(r"^\[a process\] (.*)", result.err, re.MULTILINE) == ["a call failed"]
+
+
+@pytest.mark.slow
+async def test_lobby_survives_errors_and_matches_still_end(mapper, tmp_path):
+    path = write_program(block_with("py", "class Match:"), FAIL_TO_RECORD, tmp_path)
+
+    async with run_python(path) as program:
+        await elixir(WAIT_FOR_LOBBY + BAD_REQUEST + END_MATCHES, ELIXIR_NAME, COOKIE)
+        result = await program.end()
+
+    assert "OSError: the database is down" in result.err
 
 
 async def test_mailbox_subscribes_to_a_server_that_monitors_its_caller(mapper, tmp_path):
