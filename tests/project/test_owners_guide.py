@@ -15,7 +15,7 @@ from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_memory_n
 from tests.lab.network import open_lan
 from tests.support.beam import unique
 from tests.support.cli_lab import command, environ, output, serving
-from tests.support.pages import PAGES, blocks
+from tests.support.pages import PAGES, block_with, blocks
 from tests.support.process import ROOT, run_program
 from tests.support.programs import require_program
 
@@ -93,6 +93,24 @@ async def test_example_keeps_its_name_after_a_bad_request(autojump_clock, networ
             await caller.call(shouter, 1)
         await trio.sleep(5)
         assert await caller.call(shouter, "hello") == b"HELLO"
+
+
+@pytest.mark.slow
+async def test_example_singleton_outlasts_an_outage(autojump_clock, network, caplog):
+    async def send_reports():
+        if trio.current_time() < outage_end:
+            raise OSError("the database is down")
+        sent.set()
+
+    outage_end = trio.current_time() + 60
+    sent = trio.Event()
+    example = {}
+    exec(block_with("python", "most jobs run forever").code(), example)  # noqa: S102 - our manual
+    example.update(open_node=network.open_node, send_reports=send_reports)
+
+    await example["main"]()
+    assert sent.is_set()
+    assert "the database is down" in caplog.text
 
 
 async def test_at_least_covers_a_failed_first_round(autojump_clock, network, nursery):
