@@ -35,11 +35,20 @@ def greet(name: str) -> str:
 """
 RECIPE_PRELUDE = """
 import asyncio
+import logging
 from collections.abc import Iterator
 from contextlib import asynccontextmanager
 
 async def refresh_cache():
     print("refreshed")
+"""
+FAILING_REFRESH = """
+errors = [OSError("the database is down")] * 5
+
+async def refresh_cache():
+    if errors:
+        raise errors.pop()
+    print("refreshed", flush=True)
 """
 FORWARDER = """
 import sys, trio
@@ -142,6 +151,9 @@ async def test_lifespan_with_a_database(tmp_path):
         env = environ(DATABASE_URL="postgresql+psycopg://")
         async with serving(*arguments, env=env, cwd=tmp_path) as worker:
             assert await output("call", "search", "moby") == '["Moby Dick"]\n'
+            await server.stop()
+            await server.start()
+            assert await output("call", "search", "moby") == '["Moby Dick"]\n'
             result = await worker.end()
     assert (result.code, result.err) == (0, "")
 
@@ -158,6 +170,18 @@ async def test_recipes(tmp_path):
         result = await worker.end()
     assert (result.code, result.err) == (0, "")
     assert "refreshed" in result.out
+
+
+async def test_periodic_task_outlasts_an_outage(tmp_path):
+    [periodic] = [text for text in texts("py") if "def refresh_regularly" in text]
+    periodic = periodic.replace("sleep(60)", "sleep(0.1)")
+    (tmp_path / "shop.py").write_text(f"{SHOP}{RECIPE_PRELUDE}{FAILING_REFRESH}{periodic}")
+
+    arguments = ("shop", "--lifespan", "shop:lifespan", "--loop", "asyncio")
+    async with serving(*arguments, cwd=tmp_path) as worker:
+        await worker.line("refreshed")
+        result = await worker.end()
+    assert (result.code, result.err.count("OSError: the database is down")) == (0, 5)
 
 
 @pytest.mark.needs_hosts
