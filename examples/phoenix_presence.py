@@ -27,7 +27,7 @@ from typing import Any
 
 import trio
 
-from barnacle_trio import Atom, ConnectError, Exit, Node, RemoteError, open_node
+from barnacle_trio import Atom, ConnectError, Exit, Node, ProcessDown, RemoteError, open_node
 
 PRESENCE = "Elixir.MyAppWeb.Presence"
 
@@ -38,12 +38,15 @@ async def stay_listed(node: Node, phoenix: str, topic: str, key: str, meta: dict
         while True:
             try:
                 reply = await node.rpc(phoenix, PRESENCE, "track", mailbox.pid, topic, key, meta)
-            except (ConnectError, RemoteError):  # The application is not running yet.
+            except (ConnectError, ProcessDown, RemoteError) as error:
+                # The application is not running, is overloaded, or was lost during the call.
+                print(f"Presence.track failed, trying again: {error}", file=sys.stderr)
                 await trio.sleep(1)
                 continue
 
             match reply:
-                case (Atom("ok"), _reference):
+                # An earlier attempt may have taken effect although it timed out.
+                case (Atom("ok"), _) | (Atom("error"), (Atom("already_tracked"), *_)):
                     print("listed", flush=True)
                 case _:
                     raise RuntimeError(f"Presence.track failed: {reply!r}")

@@ -24,6 +24,7 @@ It runs until Ctrl-C. Start it, and then start Elixir in another terminal:
 
 import signal
 import statistics
+from array import array
 from typing import Any
 
 import trio
@@ -53,7 +54,9 @@ class Stats:
     async def cast(self, message: Any) -> None:
         match message:
             case (Atom("add"), list(numbers)):
-                self._numbers += numbers
+                # This object survives a restart, so check a message before storing any of it.
+                # An array of floats raises TypeError for an item that is not a number.
+                self._numbers += array("d", numbers)
 
 
 async def median(numbers: list[float]) -> float:

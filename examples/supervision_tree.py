@@ -23,8 +23,9 @@ from barnacle_trio import (
     supervise,
 )
 
-# On the fourth crash within five seconds, `supervise` gives up and raises `BarnacleCrashed`.
-POLICY = RestartPolicy(max_restarts=3, within=5.0)
+# This policy never gives up, and waits before each restart, so the worker outlasts an outage.
+# By default, `supervise` raises `BarnacleCrashed` on the fourth crash within five seconds.
+POLICY = RestartPolicy()
 
 starts = count()
 restarted = trio.Event()
