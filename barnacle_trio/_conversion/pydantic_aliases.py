@@ -1,25 +1,25 @@
-"""Creates the pydantic models that must be given their fields by alias.
+"""Creates the pydantic models that may need to be given their fields by alias.
 
 Fields travel by name, and pydantic is told so with ``by_name``. But it forgets that argument when
 it calls a model's own ``__init__``, and before 2.14 also in a wrap validator. It then looks only
 for the aliases, and would silently use the defaults.
+
+Some models translate the names themselves, and only running them shows that. So every model gets
+the names first, and the aliases only if a field did not arrive.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from barnacle_trio._util.callables import signature_of
 
 
 class AliasConstructor:
-    """Creates a model from a dict of field values, which it passes under their aliases.
-
-    The model's own code may read a field by name, and a signature with ``**data`` does not show
-    that. So the model gets both keys, and only one of them if it refuses the other.
+    """Creates a model from a dict of field values, and retries with aliases if names do not work.
 
     Args:
       model: the model's class.
@@ -31,83 +31,167 @@ class AliasConstructor:
         self, model: Any, validate: Callable[[dict[str, Any]], Any], paths: Mapping[str, list[Any]]
     ) -> None:
         self._validate = validate
-        self._paths = dict(paths)
-        self._translated_by_init: set[str] = set()
+        self._paths = dict(paths)  # Where the retry puts each value.
+        # The fields that pydantic would not find by name.
+        self._at_risk = {name for name, path in paths.items() if path != [name]}
         self._passed_both_ways: set[str] = set()
+        self._revalidates_records = _revalidates_records(model.__pydantic_core_schema__)
 
         parameters = list(_init_parameters(model))
         # A name that is the alias of another field must not be passed, as it would set that field.
         for name in paths.keys() - {path[0] for path in paths.values()}:
             alias = paths[name][0]
-            if alias in parameters and name not in parameters[: parameters.index(alias)]:
-                continue  # `__init__` asks for the alias.
-            if _accepts_name(model, name):
+            parameter = next((key for key in parameters if key in (name, alias)), None)
+            if parameter != alias and _accepts_name(model, name):
                 self._paths[name] = [name]
-            elif name in parameters:
+                self._at_risk.remove(name)
+            elif parameter == name:
                 self._paths[name] = [name]
-                self._translated_by_init.add(name)
-            else:
+            elif parameter is None:
+                # Code that checks or normalises `data[name]` must not be bypassed by the retry.
                 self._passed_both_ways.add(name)
 
     @property
     def is_needed(self) -> bool:
-        return has_aliases(self._paths) or bool(self._translated_by_init)
+        return bool(self._at_risk)
 
     def create(self, values: dict[str, Any]) -> Any:
-        aliased = [name for name in values if self._paths[name] != [name]]
-        try:
-            instance = self._create_with_aliases(values)
-        except TypeError:
-            # A model that translates names itself may have passed an alias twice, as in
-            # `super().__init__(pageSize=data.pop("page_size"), **data)`.
-            instance = self._validate(dict(values))
-            if any(_is_lost(instance, name, values[name]) for name in aliased):
-                raise
-        except Exception:
-            # The model may refuse unknown keys. But an invalid value is more likely, and that must
-            # not turn into a default.
-            with suppress(Exception):
-                instance = self._validate(dict(values))
-                if all(getattr(instance, name) == values[name] for name in aliased):
-                    return self._check_parameters(instance, values)
-            raise
-        return self._check_parameters(instance, values)
+        names = [name for name in values if name in self._at_risk]
+        attempt = self._attempt(values)
+        if not all(attempt.has(name, values[name]) for name in self._aliased(values)):
+            retry = self._attempt_with_aliases(values)
+            if not self._is_first_right(attempt, retry, values):
+                attempt = retry
+                if retry.error is None and self._revalidates_records:
+                    _check_nested_records(retry, values)
 
-    def _create_with_aliases(self, values: dict[str, Any]) -> Any:
-        by_alias = move_to_paths(self._paths, values)
-        by_name = {name: value for name, value in values.items() if name in self._passed_both_ways}
-        try:
-            instance = self._validate(by_alias | by_name)
-        except sys.modules["pydantic_core"].ValidationError as error:
-            if not any(problem["type"] == "extra_forbidden" for problem in error.errors()):
-                raise
-        else:
-            if by_name.keys().isdisjoint(_extra_fields(instance)):
-                return instance
-
-        # The model has `extra="forbid"` or `extra="allow"`, and its code did not consume the names.
-        return self._validate(by_alias)
-
-    def _check_parameters(self, instance: Any, values: dict[str, Any]) -> Any:
-        """Return ``instance``, unless its ``__init__`` has lost a field that it takes by name."""
-        for name in self._translated_by_init & values.keys():
-            # It is common to skip an empty argument on purpose.
-            if _is_lost(instance, name, values[name]) and values[name]:
+        if attempt.error is not None:
+            raise attempt.error
+        for name in names:
+            if attempt.has_lost(name, values[name]):
                 raise TypeError(
-                    f"__init__ did not set {name}: pass it to super().__init__() under its alias, "
-                    "or set validate_by_name=True"
+                    f"the constructor did not set {name}: pass it to pydantic under its alias, or "
+                    "set validate_by_name=True"
                 )
-        return instance
+        return attempt.instance
+
+    def _aliased(self, values: dict[str, Any]) -> list[str]:
+        return [name for name in values if self._paths[name] != [name]]
+
+    def _is_first_right(self, first: _Attempt, retry: _Attempt, values: dict[str, Any]) -> bool:
+        """Return whether to keep the result or the error of the attempt with names."""
+        if first.error is not None:
+            # If both failed, an error about a value is more useful than an error about the keys.
+            return retry.error is not None and bool(first.rejections()) and not retry.rejections()
+
+        names = self._aliased(values)
+        if any(first.has_lost(name, values[name]) for name in names):
+            return False
+
+        # Either the model normalised a value, or it used a default of its own, as with
+        # `data.setdefault(alias, ...)`. Only in the second case does the alias make a difference.
+        if retry.error is None:
+            return all(first.has(name, retry.get(name)) for name in names if retry.is_set(name))
+        if any(rejection["loc"] for rejection in retry.rejections()):
+            return False
+
+        # The model's code refused a value or the aliases. It was the aliases if it also refuses
+        # the values that it has just produced.
+        produced = {name: first.get(name) for name in names}
+        return self._attempt_with_aliases(values | produced).error is not None
+
+    def _attempt_with_aliases(self, values: dict[str, Any]) -> _Attempt:
+        names = {name: value for name, value in values.items() if name in self._passed_both_ways}
+        inputs = move_to_paths(self._paths, values) | names
+        attempt = self._attempt(inputs)
+        if unwanted := attempt.extra_keys() & names.keys():
+            return self._attempt({key: inputs[key] for key in inputs if key not in unwanted})
+        return attempt
+
+    def _attempt(self, inputs: dict[str, Any]) -> _Attempt:
+        # The model's code may modify its arguments, which the next attempt needs too.
+        copies = {
+            key: value.copy() if type(value) in (dict, list, set) else value
+            for key, value in inputs.items()
+        }
+        try:
+            return _Attempt(instance=self._validate(copies))
+        except Exception as error:
+            # Retrying in this block would chain the errors, and pydantic's quotes the values.
+            return _Attempt(error=error)
 
 
-def _is_lost(instance: Any, name: str, value: Any) -> bool:
-    """Return whether pydantic used the default of a field instead of ``value``."""
-    is_set = name in instance.model_fields_set and name not in _extra_fields(instance)
-    return not is_set and bool(getattr(instance, name) != value)
+@dataclass
+class _Attempt:
+    """The outcome of running a constructor. A wrap validator can make ``instance`` any object."""
+
+    instance: Any = None
+    error: Exception | None = None
+
+    def get(self, name: str) -> Any:
+        # `getattr` would warn about a deprecated field.
+        return getattr(self.instance, "__dict__", {}).get(name)
+
+    def is_set(self, name: str) -> bool:
+        fields_set = getattr(self.instance, "model_fields_set", ())
+        return name in fields_set and name not in self.extra_keys()
+
+    def has(self, name: str, value: Any) -> bool:
+        return self.is_set(name) and _is_equal(self.get(name), value)
+
+    def has_lost(self, name: str, value: Any) -> bool:
+        """Return whether pydantic used the default of a field instead of ``value``."""
+        if self.is_set(name) or not hasattr(self.instance, "model_fields_set"):
+            return False
+        # It is common to skip an empty argument on purpose.
+        is_empty = isinstance(value, str | int | float | list | dict | set | None) and not value
+        return not is_empty and not _is_equal(self.get(name), value)
+
+    def extra_keys(self) -> set[Any]:
+        """Return the keys that ``extra="allow"`` has kept or ``extra="forbid"`` has refused."""
+        if self.error is None:
+            return set(getattr(self.instance, "model_extra", None) or ())
+        return {item["loc"][0] for item in self._problems() if item["type"] == "extra_forbidden"}
+
+    def rejections(self) -> list[Any]:
+        """Return pydantic's errors if they are about values, and none of them is about a key."""
+        problems = self._problems()
+        has_wrong_key = any(item["type"] in ("missing", "extra_forbidden") for item in problems)
+        return [] if has_wrong_key else problems
+
+    def _problems(self) -> list[Any]:
+        if isinstance(self.error, sys.modules["pydantic_core"].ValidationError):
+            return list(self.error.errors())
+        return []
 
 
-def _extra_fields(instance: Any) -> Mapping[str, Any]:
-    return getattr(instance, "model_extra", None) or {}  # A wrap validator can return anything.
+def _is_equal(left: Any, right: Any) -> bool:
+    try:
+        return left is right or bool(left == right)
+    except Exception:  # The comparison of arrays has no truth value.
+        return False
+
+
+def _revalidates_records(schema: Any) -> bool:
+    """Return whether a core schema has a record that pydantic may read again by its aliases."""
+    if isinstance(schema, list | tuple):
+        return any(map(_revalidates_records, schema))
+    if not isinstance(schema, dict):
+        return False
+    return (
+        (schema.get("type") == "typed-dict-field" and "validation_alias" in schema)
+        or schema.get("revalidate_instances") == "always"
+        or any(map(_revalidates_records, schema.values()))
+    )
+
+
+def _check_nested_records(attempt: _Attempt, values: dict[str, Any]) -> None:
+    for name, value in values.items():
+        if not isinstance(value, str | int | float | None) and not attempt.has(name, value):
+            raise TypeError(
+                f"{name} changed when pydantic validated it by alias: set validate_by_name=True "
+                "on this model and on the records in it"
+            )
 
 
 def _accepts_name(model: Any, name: str) -> bool:

@@ -2,11 +2,13 @@
 
 from typing import Annotated
 
+import numpy as np
 import pytest
 from pydantic import AfterValidator, AliasChoices, AliasPath, BaseModel, Field, model_validator
 from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
 
-from barnacle_trio import from_term
+from barnacle_trio import from_term, to_term
 from tests.conversion.values import assert_arrives, atom_map, load_error
 
 EXTRA = ["ignore", "forbid", "allow"]
@@ -147,29 +149,100 @@ def test_init_that_knows_only_names():
         def __init__(self, **data):
             super().__init__(**{aliases[name]: value for name, value in data.items()})
 
+    class Samples(BaseModel, arbitrary_types_allowed=True):
+        page_size: np.ndarray = Field(alias="pageSize")
+
+        def __init__(self, **data):
+            super().__init__(**{aliases[name]: value.copy() for name, value in data.items()})
+
     assert_page_size_arrives(Query)
+    assert from_term(atom_map(page_size=-50), Query).page_size == 50
+    term = to_term(Samples(page_size=np.ones(2)), Samples)
+    assert list(from_term(term, Samples).page_size) == [1, 1]
 
 
-def test_type_error_in_init_does_not_give_the_default():
+@pytest.mark.parametrize("size", [50, -50])
+def test_init_that_translates_names_stores_no_alias(size):
     class Query(Page):
         def __init__(self, **data):
-            super().__init__(**data)
-            if self.page_size % 2:
-                raise TypeError("the size is odd")
+            super().__init__(pageSize=data.pop("page_size"))
+            self._options = data
 
-    assert "the size is odd" in load_error(atom_map(page_size=51), Query)
+    assert from_term(atom_map(page_size=size), Query)._options == {}
 
 
-def test_init_runs_once_for_a_valid_value():
-    sizes = []
+def test_init_that_translates_names_runs_once():
+    calls = []
 
-    class Query(Page):
+    class Query(PopsName):
         def __init__(self, **data):
+            calls.append(data)
             super().__init__(**data)
-            sizes.append(self.page_size)
 
     from_term(atom_map(page_size=50), Query)
-    assert sizes == [50]
+    assert calls == [{"page_size": 50}]
+
+
+def test_init_that_translates_only_some_names():
+    class Query(Page, extra="forbid"):
+        sort_key: str = Field("", alias="sortKey")
+
+        def __init__(self, **data):
+            data["pageSize"] = data.pop("page_size", 20)
+            super().__init__(**data)
+
+    assert_arrives(Query(page_size=50, sortKey="id"), Query)
+
+
+def test_init_that_modifies_an_argument():
+    class Query(Page, extra="forbid"):
+        options: dict[str, int]
+
+        def __init__(self, **data):
+            timeout = data["options"].pop("timeout", None)
+            super().__init__(**data)
+            self._timeout = timeout
+
+    assert from_term(atom_map(page_size=50, options={b"timeout": 5}), Query)._timeout == 5
+
+
+def test_init_that_assigns_a_field_afterwards():
+    class User(BaseModel):
+        user_name: str = Field("", alias="userName", min_length=2)
+
+        def __init__(self, **data):
+            super().__init__(**data)
+            self.user_name = self.user_name.lower()
+
+    assert from_term(atom_map(user_name=b"Ann"), User).user_name == "ann"
+    assert "at least 2 characters" in load_error(atom_map(user_name=b"A"), User)
+
+
+@pytest.mark.parametrize("base", [Page, SetsDefault])
+@pytest.mark.parametrize("size", [0, 5])
+def test_type_error_in_init_does_not_give_the_default(base, size):
+    class Query(base):
+        def __init__(self, **data):
+            super().__init__(**data)
+            if self.page_size < 10:
+                raise TypeError("too small")
+
+    assert "too small" in load_error(atom_map(page_size=size), Query)
+
+
+def test_nested_record_that_loses_a_key_is_an_error():
+    class Options(TypedDict, total=False):
+        page_size: int
+
+    class Query(OwnInit, alias_generator=to_camel):
+        page_options: Options
+
+    class ByName(Query, validate_by_name=True):
+        pass
+
+    term = atom_map(page_options=atom_map(page_size=50))
+    assert "set validate_by_name=True" in load_error(term, Query)
+    assert from_term(term, ByName).page_options == {"page_size": 50}
 
 
 @pytest.mark.parametrize("extra", ["ignore", "allow"])
@@ -178,7 +251,7 @@ def test_init_that_loses_a_parameter_is_an_error(extra):
         def __init__(self, page_size=10):
             super().__init__(page_size=page_size)
 
-    assert "__init__ did not set page_size" in load_error(atom_map(page_size=50), Query)
+    assert "constructor did not set page_size" in load_error(atom_map(page_size=50), Query)
     assert from_term(atom_map(page_size=10), Query).page_size == 10
 
 
