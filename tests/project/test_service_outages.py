@@ -121,11 +121,20 @@ async def test_service_outlasts_fake_database_outage(command, file, fragment, op
         assert "Traceback" not in result.err
 
 
-@pytest.mark.parametrize(("file", "fragment"), [(DRAIN, "for peer in"), (NOMAD, "sleep_forever")])
-async def test_fake_database_error_in_cleanup_is_only_logged(file, fragment, options, tmp_path):
-    insert_before(tmp_path / file, fragment, "await fail_in_cleanup()")
+@pytest.mark.parametrize(
+    ("file", "fragment", "statement", "ready_line"),
+    [
+        (DRAIN, "for peer in", "await fail_in_cleanup()", "waiting"),
+        (DRAIN, "Close your database", "use_database()", "is up"),
+        (NOMAD, "sleep_forever", "await fail_in_cleanup()", "waiting"),
+    ],
+)
+async def test_fake_database_error_in_cleanup_is_only_logged(
+    file, fragment, statement, ready_line, options, tmp_path
+):
+    insert_before(tmp_path / file, fragment, statement)
     async with run_python(file, **options) as service:
-        await service.line("waiting")
+        await service.line(ready_line)
         result = await service.end()
 
     assert result.code == 0, result
