@@ -30,6 +30,7 @@ class AliasConstructor:
     def __init__(
         self, model: Any, validate: Callable[[dict[str, Any]], Any], paths: Mapping[str, list[Any]]
     ) -> None:
+        self._fields = model.model_fields
         self._validate = validate
         self._paths = dict(paths)  # Where the retry puts each value.
         # The fields that pydantic would not find by name.
@@ -68,12 +69,17 @@ class AliasConstructor:
         if attempt.error is not None:
             raise attempt.error
         for name in names:
-            if attempt.has_lost(name, values[name]):
+            if attempt.has_lost(name, values[name]) and self._may_be_default(name, attempt):
                 raise TypeError(
                     f"the constructor did not set {name}: pass it to pydantic under its alias, or "
                     "set validate_by_name=True"
                 )
         return attempt.instance
+
+    def _may_be_default(self, name: str, attempt: _Attempt) -> bool:
+        # A frozen model can set a field with `object.__setattr__`, which pydantic does not record.
+        field = self._fields[name]
+        return field.default_factory is not None or _is_equal(attempt.get(name), field.default)
 
     def _aliased(self, values: dict[str, Any]) -> list[str]:
         return [name for name in values if self._paths[name] != [name]]

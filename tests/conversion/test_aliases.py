@@ -261,3 +261,12 @@ def test_init_may_skip_an_empty_parameter():
             super().__init__(**({"pageSize": page_size} if page_size else {}))
 
     assert from_term(atom_map(page_size=0), Query).page_size == 10
+
+
+def test_init_of_frozen_model_may_set_a_field_itself():
+    class Query(Page, frozen=True):
+        def __init__(self, page_size=10):
+            super().__init__()
+            object.__setattr__(self, "page_size", min(page_size, 100))
+
+    assert from_term(atom_map(page_size=500), Query).page_size == 100
