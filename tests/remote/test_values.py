@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 import trio
-from pydantic import AfterValidator, Field, PositiveInt
+from pydantic import AfterValidator, BaseModel, Field, PositiveInt
 
 from barnacle_trio import (
     ConfigurationError,
@@ -46,6 +46,27 @@ async def test_result_cannot_be_an_iterable():
     async with open_cluster(workers=()) as (caller,):
         with pytest.raises(ConfigurationError, match="annotate it as list"):
             await caller.run(remote(numbers))
+
+
+class Envelope(BaseModel):
+    payload: BaseModel | None = None
+
+
+@pytest.mark.parametrize(
+    ("annotation", "location"),
+    [(BaseModel, "item"), (list[BaseModel], "item"), (Envelope, "item: Envelope.payload")],
+    ids=["parameter", "list", "field"],
+)
+async def test_base_model_is_refused_with_its_location(annotation, location):
+    @remote
+    async def store(item: annotation) -> None: ...
+
+    message = rf"^store\(\): {location}: BaseModel itself has no fields"
+    async with open_cluster(workers=()) as (node,):
+        with pytest.raises(ConfigurationError, match=message):
+            await node.serve(store)
+        with pytest.raises(ConfigurationError, match=message):
+            await node.run(store, None)
 
 
 async def test_caller_and_worker_check_constraints():
