@@ -245,6 +245,16 @@ def test_nested_record_that_loses_a_key_is_an_error():
     assert from_term(term, ByName).page_options == {"page_size": 50}
 
 
+def test_revalidated_model_that_loses_a_field_is_an_error():
+    class Revalidated(Page, revalidate_instances="always"):
+        pass
+
+    class Query(OwnInit):
+        first_page: Revalidated = Field(alias="firstPage")
+
+    assert "first_page changed" in load_error(atom_map(first_page=atom_map(page_size=50)), Query)
+
+
 @pytest.mark.parametrize("extra", ["ignore", "allow"])
 def test_init_that_loses_a_parameter_is_an_error(extra):
     class Query(Page, extra=extra):
@@ -253,6 +263,16 @@ def test_init_that_loses_a_parameter_is_an_error(extra):
 
     assert "constructor did not set page_size" in load_error(atom_map(page_size=50), Query)
     assert from_term(atom_map(page_size=10), Query).page_size == 10
+
+
+def test_init_that_loses_a_field_with_a_default_factory_is_an_error():
+    class Tags(BaseModel):
+        tag_ids: list[int] = Field(default_factory=list, alias="tagIds")
+
+        def __init__(self, tag_ids=()):
+            super().__init__(tag_ids=tag_ids)
+
+    assert "constructor did not set tag_ids" in load_error(atom_map(tag_ids=[1]), Tags)
 
 
 def test_init_may_skip_an_empty_parameter():
