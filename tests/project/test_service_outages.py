@@ -88,6 +88,12 @@ def insert_before(file, fragment, statement):
     file.write_text(FAKE_DATABASE + source, encoding="utf-8")
 
 
+def replace_once(file, old, new):
+    source = file.read_text(encoding="utf-8")
+    assert source.count(old) == 1
+    file.write_text(source.replace(old, new), encoding="utf-8")
+
+
 @pytest.mark.parametrize(
     ("command", "file", "fragment"),
     [
@@ -153,3 +159,40 @@ async def test_shop_answers_503_while_its_database_fails(tmp_path):
 
             database.execute("ALTER TABLE hidden RENAME TO orders")
             assert (await ask(port, "/orders/1", method="PUT", body="a crab")).status == 200
+
+
+async def check_shop_retries_failed_order(options, error):
+    """Run the copied shop, whose order fails with `error` until the file `repaired` exists."""
+    folder = options["cwd"]
+
+    async def is_processed():
+        assert shop.process.poll() is None, shop.err
+        return await orders.count() == {"shop_1": 1}
+
+    async with (
+        open_orders(folder / "orders.db") as orders,
+        serving("peer", "--name", "shop_peer@127.0.0.1", **options),
+        run_program(*PYTHON, *SHOP.split(), **options) as shop,
+    ):
+        assert error in await shop.line("order 1 stays open")
+        (folder / "repaired").touch()
+        await until(is_processed)
+        result = await shop.end()
+
+    assert result.code == 0, result
+
+
+async def test_shop_retries_an_unhashable_order(options, tmp_path):
+    shop = tmp_path / "examples/shop"
+    replace_once(shop / "orders.py", "    item: str\n", "    item: str\n    extras: list[str]\n")
+    replace_once(shop / "orders.py", "Order(*row)", "Order(*row, ['gift wrap'])")
+    insert_before(shop / "queue.py", "Your work goes here", "await trio.Path('repaired').stat()")
+    await check_shop_retries_failed_order(options, "FileNotFoundError")
+
+
+async def test_shop_retries_an_order_after_a_timeout(options, tmp_path):
+    queue = tmp_path / "examples/shop/queue.py"
+    hang = "if not await trio.Path('repaired').exists(): await trio.sleep_forever()"
+    replace_once(queue, "retries=RETRIES", "retries=RETRIES, timeout=1")
+    insert_before(queue, "Your work goes here", hang)
+    await check_shop_retries_failed_order(options, "within 1 s")
