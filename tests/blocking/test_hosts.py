@@ -100,7 +100,8 @@ async def test_uwsgi(uwsgi, worker, client_env, port, flags, warm, advice):
                     await stream.send_all(b"GET / HTTP/1.0\r\n\r\n")
                     await server.wait(lambda: f"Run uWSGI with {advice}" in server.err)
         finally:
-            await server.kill()
+            with trio.CancelScope(shield=True):
+                await server.kill()
             for process in processes:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()

@@ -4,6 +4,7 @@ import re
 import sys
 
 import pytest
+import trio
 
 from tests.blocking.programs import require_modules
 from tests.support.cli_lab import environ, serving
@@ -43,7 +44,8 @@ async def test_fastapi_route_with_request_ids(tmp_path, port):
                 await worker.wait(lambda: len(set(request_ids())) == 2)
             assert (await ask(port, "/price/fig")).status == 503
         finally:
-            await web.end()  # Killing uvicorn would leave its workers running.
+            with trio.CancelScope(shield=True):
+                await web.end()  # Killing uvicorn would leave its workers running.
 
 
 FULL_NODE_IMPORTS = """
