@@ -98,6 +98,39 @@ async def test_slow_handshakes_time_out(autojump_clock):
         assert len(node._runtime.handshake_server.pending_handshakes) == 0
 
 
+@pytest.mark.parametrize(
+    ("data", "level", "message"),
+    [
+        (b"", "DEBUG", "sent no handshake"),
+        (handshakes.name_message(b"slow@h")[:1], "WARNING", "a handshake was aborted"),
+        (handshakes.name_message(b"slow@h"), "WARNING", "a handshake was aborted"),
+    ],
+    ids=["nothing", "part of a message", "only the first message"],
+)
+async def test_timeout_warns_only_if_handshake_began(data, level, message, autojump_clock, caplog):
+    async with open_victim() as (_, network, _):
+        with caplog.at_level(logging.DEBUG, "barnacle_trio.node"):
+            stream = network.open_stream()
+            await stream.send_all(data)
+            await read_all(stream)
+
+        assert trio.current_time() == accept_module.HANDSHAKE_TIMEOUT
+        [record] = caplog.records
+        assert record.levelname == level
+        assert message in record.message
+
+
+async def test_too_many_silent_connections_warn(autojump_clock, caplog):
+    async with open_victim() as (_, network, _):
+        for _ in range(accept_module.MAX_PENDING_HANDSHAKES + 1):
+            network.open_stream()
+        await wait_all_tasks_blocked()
+
+        [record] = caplog.records
+        assert record.levelname == "WARNING"
+        assert "too many were pending" in record.message
+
+
 async def test_oldest_pending_handshake_is_evicted(autojump_clock):
     async with open_victim() as (node, network, _):
         streams = []

@@ -16,7 +16,7 @@ from barnacle_trio.distribution._connections import tls as tls_module
 from barnacle_trio.distribution._connections.network import acked_bytes, seconds_since_ack
 from barnacle_trio.distribution._connections.tls_stream import TlsStream
 from tests.support.beam import COOKIE, unique
-from tests.support.epmd_lab import mute, says, stand_in
+from tests.support.epmd_lab import mute, read_all, says, stand_in
 from tests.support.platforms import LINUX, needs_loopback_addresses, needs_overlapping_listeners
 from tests.support.process import WAIT_TIMEOUT, until
 from tests.support.scale import count_open_sockets
@@ -273,6 +273,36 @@ async def test_garbage_closes_one_connection(lab, monkeypatch):
                     await trio.lowlevel.checkpoint()  # A sleep could outlast the handshakes.
         await until(lambda: not node._runtime.handshake_server.pending_handshakes)
         await one.connect(node.name)
+
+
+async def test_silent_connection_is_closed_without_warning(lab, monkeypatch, caplog):
+    monkeypatch.setattr(accept, "HANDSHAKE_TIMEOUT", 0.1)
+    async with open_node(unique("py"), cookie=COOKIE, tls=lab.options()) as node:
+        caplog.clear()
+        async with await trio.open_tcp_stream("127.0.0.1", await port_of(node)) as stream:
+            assert await read_all(stream) == b""
+        assert caplog.messages == []
+
+
+@needs_loopback_addresses
+@needs_overlapping_listeners  # The node probes the wildcard address before it listens.
+async def test_dialling_node_warns_of_fake_peer_that_stalls(lab, nursery, port, mock_clock, caplog):
+    """The accepting node logs a stalled TLS handshake only at DEBUG, like a silent connection."""
+
+    async def start_clock_and_stall(_stream, _hello):
+        mock_clock.autojump_threshold = 0  # No timeout can expire before the TLS handshake begins.
+        await trio.sleep_forever()
+
+    fixed_port = FixedPort(await stand_in(nursery, start_clock_and_stall, port, host="127.0.0.2"))
+    async with (
+        open_node(unique("py"), cookie=COOKIE, tls=lab.options(), epmd=fixed_port) as node,
+        open_barnacle(epmd(["other@127.0.0.2"]), node),
+    ):
+        await wait_for_log(caplog, "TLS handshake")
+
+    [record] = [record for record in caplog.records if "TLS handshake" in record.message]
+    assert record.levelname == "WARNING"
+    assert "other@127.0.0.2" in record.message
 
 
 async def wait_for_log(caplog, text):
