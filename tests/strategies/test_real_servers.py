@@ -131,6 +131,11 @@ class NomadJob:
             for path in self._data_folder.glob("alloc/*/alloc/logs/node.stdout.0")
         }
 
+    def stderr(self):
+        """Return what all tasks have logged."""
+        files = self._data_folder.glob("alloc/*/alloc/logs/node.stderr.0")
+        return "".join(path.read_text() for path in files)
+
     async def wait_for_mesh(self, size):
         def is_mesh():
             logs = self.logs()
@@ -149,21 +154,32 @@ class NomadJob:
         await until(are_complete, 60)
 
 
-async def test_nomad_scales_without_restarts(tmp_path):
+def nomad_job_file():
+    return PAGE.parent / documented("Choosing a strategy", r"^\| Nomad .*?\]\((.*?\.hcl)\)")
+
+
+def nomad_commands():
+    """Return the guide's commands, which store the cookie, start the job, and scale it."""
+    return documented("Nomad", r"```sh\n([^`]*)```").splitlines()
+
+
+@asynccontextmanager
+async def open_nomad_job(folder):
+    """Yield a host with a Nomad agent, and the example's job, whose nodes have formed a mesh."""
     nomad = require_program("nomad")
-    job_file = PAGE.parent / documented("Choosing a strategy", r"^\| Nomad .*?\]\((.*?\.hcl)\)")
+    job_file = nomad_job_file()
     program = job_file.with_name("main.py")
     assert PLATFORMS["Nomad without Consul"] in program.read_text()
 
-    store_cookie, start, scale = documented("Nomad", r"```sh\n([^`]*)```").splitlines()
+    store_cookie, start, _ = nomad_commands()
     variables = (f"NOMAD_VAR_python={sys.executable}", f"NOMAD_VAR_program={program}")
 
-    config = tmp_path / "agent.hcl"
+    config = folder / "agent.hcl"
     config.write_text(NOMAD_CONFIG)
-    data_folder = tmp_path / "data"
+    data_folder = folder / "data"
 
     async with (
-        open_isolated_host(tmp_path) as host,
+        open_isolated_host(folder) as host,
         host.start(
             nomad, "agent", "-dev", f"-config={config}", f"-data-dir={data_folder}"
         ) as agent,
@@ -175,14 +191,21 @@ async def test_nomad_scales_without_restarts(tmp_path):
         await host.run("env", *variables, "sh", "-c", start, cwd=job_file.parent)
         await job.wait_for_mesh(3)
 
+        yield host, job
+
+        await host.run("nomad", "job", "stop", "-detach", "my-app")
+
+
+async def test_nomad_scales_without_restarts(tmp_path):
+    _, _, scale = nomad_commands()
+
+    async with open_nomad_job(tmp_path) as (host, job):
         await host.run("sh", "-c", scale)
         await job.wait_for_mesh(4)
         await job.wait_for_lists(4)
 
         allocations = await job.allocations()
         logs = job.logs()
-
-        await host.run("nomad", "job", "stop", "my-app")
 
     assert len(allocations) == 4
     for allocation in allocations:
@@ -192,6 +215,28 @@ async def test_nomad_scales_without_restarts(tmp_path):
 
     for name, lines in logs.items():
         assert [line for line in lines if not line.startswith("up: ")] == [f"started: {name}"]
+
+
+@pytest.mark.slow
+async def test_nomad_keeps_good_instances_if_a_release_fails_late(tmp_path):
+    """Without a check, Nomad would replace the next instance after 10 seconds."""
+    broken = tmp_path / "broken.py"
+    broken.write_text("import sys, time; time.sleep(20); sys.exit('cannot load the model')")
+    variables = (f"-var=python={sys.executable}", f"-var=program={broken}")
+
+    async with open_nomad_job(tmp_path) as (host, job):
+        await host.run("nomad", "job", "run", "-detach", *variables, nomad_job_file())
+        await until(lambda: "cannot load the model" in job.stderr(), 90)
+        allocations = await job.allocations()
+        stderr = job.stderr()
+
+    good_tasks = [
+        allocation["TaskStates"]["node"]
+        for allocation in allocations
+        if (allocation["JobVersion"], allocation["DesiredStatus"]) == (0, "run")
+    ]
+    assert [(task["State"], task["Restarts"]) for task in good_tasks] == [("running", 0)] * 2
+    assert "handshake was aborted" not in stderr
 
 
 # -- CoreDNS --------------------------------------------------------------------------------------
