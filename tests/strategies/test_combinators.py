@@ -1,9 +1,11 @@
 """Tests for how `merge`, `fallback`, `only` and `rename` combine other strategies' answers."""
 
+import inspect
 import logging
 import re
 from functools import partial
 from threading import Event, get_ident
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import trio
@@ -81,6 +83,23 @@ async def test_single_part_is_transparent(wrap):
     assert (mixed.kind, mixed.nodes) == ("complete", {A})
     shortened = f"text 'a@{'b' * 68}'..."
     assert mixed.rejected.keys() == {"nonsense", "ä@h", "text '7'", shortened}
+
+
+@pytest.fixture(params=[AsyncMock, MagicMock])
+def mock(request):
+    """A mocked strategy. It is also an iterator, which a wrapper must not read into a tuple."""
+    mock = request.param(return_value=[A])
+    try:
+        inspect.signature(mock)
+    except TypeError:
+        pytest.skip("this version of Python cannot inspect an AsyncMock")
+    return mock
+
+
+@pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
+async def test_part_can_be_a_mock(wrap, mock):
+    assert await outcome(wrap(mock)) == ("complete", {A})
+    mock.assert_called_once_with(LOCAL)
 
 
 @pytest.mark.parametrize(
