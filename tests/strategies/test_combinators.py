@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import pickle  # noqa: TID251  # only the test's own pickle is loaded
 import re
 from functools import partial
 from threading import Event, get_ident
@@ -100,6 +101,24 @@ def mock(request):
 async def test_part_can_be_a_mock(wrap, mock):
     assert await outcome(wrap(mock)) == ("complete", {A})
     mock.assert_called_once_with(LOCAL)
+
+
+class CallableNames:
+    def __init__(self, *names):
+        self._names = iter(names)
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        return next(self._names)
+
+    __call__ = __next__
+
+
+async def test_callable_iterator_is_not_taken_for_a_mock():
+    pickled = pickle.dumps(epmd(CallableNames(A, B)))
+    assert await outcome(pickle.loads(pickled)) == ("complete", {A, B})  # noqa: S301
 
 
 @pytest.mark.parametrize(
