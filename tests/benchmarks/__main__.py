@@ -9,7 +9,7 @@ import trio
 
 from tests.support.ports import free_port
 
-DEFAULT_BENCHMARKS = ("dial", "mesh", "heal", "messages")
+DEFAULT_BENCHMARKS = ("dial", "mesh", "heal", "messages", "mixed")
 LONG_BENCHMARKS = ("absence", "crowd", "pods", "starved")
 """These run only when they are named."""
 ENTRY_POINTS = {

@@ -20,6 +20,8 @@ ROUNDS = 100
 # These singletons are immortal in Python 3.12 and later.
 IMMORTAL = (None, True, False, 0, 7, -1, 255, (), b"", b"x", "", "x")
 MORTAL = (Atom("counted"), 2**40 + 1, 2.5, b"some bytes", "some text", ("in", [b"a list"]))
+# These are encoded as parts of their own.
+LARGE = (bytes(5000), bytes(70_000), "x" * 70_000, "é" * 70_000)
 
 
 def counts():
@@ -27,7 +29,7 @@ def counts():
     gc.collect()
     if sys.implementation.name == "pypy":  # PyPy counts neither.
         return [0]
-    return [*map(sys.getrefcount, IMMORTAL + MORTAL), sys.getallocatedblocks()]
+    return [*map(sys.getrefcount, IMMORTAL + MORTAL + LARGE), sys.getallocatedblocks()]
 
 
 async def main():
@@ -35,6 +37,7 @@ async def main():
     terms = [
         *values, values, tuple(values), {b"%d" % i: value for i, value in enumerate(values)},
         dict.fromkeys((None, 7, (), b"x"), True), ImproperList((None, 7), Atom("tail")),
+        LARGE, (LARGE, 2**64),
     ]  # fmt: skip
     async with (
         open_memory_nodes("a@memory", "b@memory") as (a, b),

@@ -2,7 +2,7 @@
 
 from collections import namedtuple
 
-from tests.fuzz import compiled, epmd, frames, gossip, handshake, kubernetes, names, terms
+from tests.fuzz import compiled, epmd, frames, gossip, handshake, kubernetes, names, parts, terms
 
 Target = namedtuple("Target", ["one_input", "seeds"])
 """``one_input`` raises only if it finds a bug. ``seeds`` returns the initial corpus."""
@@ -15,6 +15,10 @@ PARSERS = {
         "etf_compressed": Target(terms.compressed, terms.compressed_seeds),
     },
     "terms, compiled": {"compiled_codec": Target(compiled.codecs, compiled.codec_seeds)},
+    "terms in parts, compiled": {
+        "compiled_parts": Target(parts.encoding, parts.encoding_seeds),
+        "compiled_split": Target(parts.decoding, parts.decoding_seeds),
+    },
     "messages, compiled": {
         "compiled_delivery": Target(compiled.deliveries, compiled.delivery_seeds),
     },
