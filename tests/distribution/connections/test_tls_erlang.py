@@ -237,3 +237,35 @@ async def test_node_from_erl_flags(erlang, lab, tls, monkeypatch):
     monkeypatch.setenv("ERL_FLAGS", f"-name {unique('py')} -setcookie {COOKIE} {' '.join(flags)}")
     async with open_node() as node, open_tls_beam(erlang, flags) as beam:
         await dial_both_ways(node, beam)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("versions", "expected"), [((), "TLSv1.2"), (("tlsv1.3", "tlsv1.2"), "TLSv1.3")]
+)
+async def test_beam_uses_tls_1_3_only_if_configured(erlang, lab, tls, versions, expected):
+    async with (
+        open_python_node(tls, hidden=True) as dialling,
+        open_python_node(tls, hidden=True) as dialled,
+        open_tls_beam(erlang, lab.flags(tls, versions=versions)) as beam,
+    ):
+        await dialling.connect(beam.name)
+        assert await connects(beam, dialled.name)
+        await dialled.hidden_nodes.wait_value(frozenset({beam.name}))
+
+        for node in dialling, dialled:
+            connection = node._runtime.peers.get(NodeName(beam.name))
+            assert connection.stream._tls.version() == expected
+
+
+@pytest.mark.slow
+async def test_large_binaries_among_many_items(erlang, lab, tls):
+    scores = [number / 3 for number in range(100_000)]
+    image = bytes(range(256)) * 256
+    text = "é" * 70_000
+    terms = [(image, scores), (scores, image), [image[:5000]] * 100 + [image], {image: image * 20}]
+
+    async with open_python_node(tls) as node, open_tls_beam(erlang, lab.flags(tls)) as beam:
+        for term in terms:
+            echoed = await node.rpc(beam.name, "erlang", "hd", [(term, text)])
+            assert echoed == (term, text.encode())
