@@ -1,7 +1,9 @@
 """A node that was suspended says so, instead of blaming its peers."""
 
 import json
+import re
 import sys
+import time
 
 import pytest
 import trio
@@ -43,6 +45,7 @@ async def test_suspension_is_reported_before_lost_peers():
         sleeper.freeze()
         await trio.sleep(6)
         await peer.nodes.wait_value(frozenset())
+        thawed_at = int(time.time())
         sleeper.thaw()
 
         first_log_line = await sleeper.line()
@@ -51,3 +54,7 @@ async def test_suspension_is_reported_before_lost_peers():
     assert first_log_line.startswith("this node was suspended for ")
     assert [finding["text"] for finding in headline["findings"]] == [first_log_line]
     assert headline["level"] == "whole"
+
+    seconds_since_thaw = range(thawed_at, int(time.time()) + 1)
+    times = [time.strftime("%H:%M:%S", time.gmtime(second)) for second in seconds_since_thaw]
+    assert re.search(r", until (\S+) UTC", first_log_line)[1] in times
