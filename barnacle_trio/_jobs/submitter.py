@@ -24,7 +24,7 @@ from barnacle_trio._formatting import safe_repr, shorten
 from barnacle_trio._names import NodeName
 from barnacle_trio._util.logs import LogLimiter
 from barnacle_trio._util.unserved import describe_unserved
-from barnacle_trio._util.validation import check_count, check_seconds
+from barnacle_trio._util.validation import check_count, check_timeout
 from barnacle_trio.distribution._connections.peers import ConnectionManager
 from barnacle_trio.distribution._processes.groups import Scope
 from barnacle_trio.distribution._processes.inbox import NORMAL, Down, NodeLeft
@@ -58,7 +58,7 @@ _NO_LIMITS = Limits(max_bytes=2**40, max_elements=2**40)
 
 def retry_policy(timeout: float, retries: int) -> RetryPolicy:
     """Validate the ``timeout`` and ``retries`` of a job, and return them as a `RetryPolicy`."""
-    check_seconds("timeout", timeout)
+    check_timeout("timeout", timeout)
     check_count("retries", retries, minimum=0)
     return RetryPolicy(timeout, retries)
 

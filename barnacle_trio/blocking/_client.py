@@ -21,7 +21,7 @@ from barnacle_trio._remote.call import Call
 from barnacle_trio._remote.function import RemoteFunction, definition_of
 from barnacle_trio._strategy import AnyStrategy
 from barnacle_trio._util.blocks import SyncBlock
-from barnacle_trio._util.validation import check_seconds
+from barnacle_trio._util.validation import check_timeout
 from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
 from ._call import BlockingJob
 from ._feeder import open_many
@@ -260,7 +260,7 @@ class Client:
         timeout: float,
         describe_callee: Callable[[], str],
     ) -> T:
-        check_seconds("timeout", timeout)
+        check_timeout("timeout", timeout)
 
         async def run(session: Session) -> T:
             with trio.move_on_after(timeout):

@@ -1,5 +1,6 @@
 """`Client.rpc` and `Client.call`, with real BEAM nodes."""
 
+import math
 import socket
 from functools import partial
 
@@ -8,6 +9,7 @@ import trio
 
 from barnacle_trio import (
     Atom,
+    ConfigurationError,
     CookieRejected,
     GlobalName,
     PeerUnreachable,
@@ -75,6 +77,17 @@ async def test_call(beam, client):
         await in_thread(client.call, ("echo", beam.name), Atom("ignore"), timeout=0.1)
     with pytest.raises(ProcessDown, match="noproc"):
         await in_thread(client.call, ("missing", beam.name), 3)
+
+
+async def test_advice_for_timeout_of_none_works(beam, client):
+    assert await beam.eval(ECHO_SERVER) == "yes"
+    rpc = partial(client.rpc, beam.name, "erlang", "list_to_tuple", [Atom("echo"), 1])
+    call = partial(client.call, ("echo", beam.name), 1)
+
+    for method in rpc, call:
+        with pytest.raises(ConfigurationError, match=r"pass math\.inf"):
+            await in_thread(method, timeout=None)
+        assert await in_thread(method, timeout=math.inf) == (Atom("echo"), 1)
 
 
 async def test_rpc_raises_connection_errors(beam):

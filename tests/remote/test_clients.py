@@ -5,6 +5,7 @@ These tests run in real time. Those that need a mock clock are in the other file
 
 import gc
 import itertools
+import math
 import threading
 import weakref
 from collections.abc import AsyncIterator, Iterator
@@ -117,6 +118,29 @@ async def test_result_that_looks_like_a_channel_stays_a_value(client):
     client.serve(*(functions := for_each_method(compose)))
     for method in METHODS:
         assert type(await call(client, method, functions, "hello")) is Mail
+
+
+@in_each_client
+async def test_large_text_among_many_items(client):
+    async def echo(argument: tuple[str, list[float]]) -> tuple[str, list[float]]:
+        return argument
+
+    client.serve(*(functions := for_each_method(echo)))
+    for method, length in itertools.product(METHODS, (100, 2000)):
+        document = ("é" * 70_000, [0.5] * length)
+        assert await call(client, method, functions, document) == document
+
+
+@in_each_client
+async def test_advice_for_timeout_of_none_works(client):
+    async def echo(argument: int) -> int:
+        return argument
+
+    client.serve(*(functions := for_each_method(echo)))
+    for method, option in itertools.product(METHODS, ("timeout", "start_timeout")):
+        with pytest.raises(ConfigurationError, match=rf"^{option} .* pass math\.inf"):
+            await call(client, method, functions, 1, **{option: None})
+        assert await call(client, method, functions, 1, **{option: math.inf}) == 1
 
 
 @in_each_client

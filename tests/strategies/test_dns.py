@@ -1,5 +1,7 @@
 """Tests for the DNS strategies against a real server, and for their arguments."""
 
+import math
+
 import pytest
 
 from barnacle_trio import ASK, ConfigurationError, dns, dns_srv, kubernetes_dns, kubernetes_dns_srv
@@ -31,6 +33,17 @@ async def test_address_changes_are_seen(server):
         answer = await ask(strategy)
         assert kind_and_hosts(answer) == ("complete" if addresses else "failed", set(addresses))
     assert reason(answer) == "app.test: no such name"
+
+
+@pytest.mark.parametrize("make", [dns, dns_srv])
+async def test_advice_for_timeout_of_none_works(server, make):
+    await server.set_records("app.test", "10.0.0.1")
+    await server.set_targets("_app._tcp.test", "app.test")
+    name = "app.test" if make is dns else "_app._tcp.test"
+
+    with pytest.raises(ConfigurationError, match=r"pass math\.inf"):
+        make(name, timeout=None)
+    assert (await ask(make(name, resolver=to(server), timeout=math.inf))).kind == "complete"
 
 
 async def test_srv_changes_are_seen(server):

@@ -1,5 +1,6 @@
 """An invalid argument raises a `ConfigurationError` that names the argument."""
 
+import math
 from enum import IntEnum
 from fractions import Fraction
 from functools import partial
@@ -27,6 +28,7 @@ from barnacle_trio import (
 from barnacle_trio.epmd import Epmd, names
 from barnacle_trio.page import serve_page
 from barnacle_trio.testing import FakeTransport
+from tests.jobs.workers import echo, open_shared_worker
 from tests.support.programs import require_libpq
 
 
@@ -133,3 +135,23 @@ async def test_other_numeric_types_are_accepted():
     await node(max_message=1e6, connect_timeout=Size.SMALL)
     RestartPolicy(max_restarts=Size.SMALL, within=Fraction(1, 2))
     postgres_strategy(max_nodes=1e3)
+
+
+async def test_advice_for_job_timeout_of_none_works(autojump_clock):
+    async with open_shared_worker(echo) as (caller, *_):
+        with pytest.raises(ConfigurationError, match=r"pass math\.inf"):
+            await caller.run_job("work", 1, timeout=None)
+        with pytest.raises(ConfigurationError, match=r"pass math\.inf"):
+            caller.run_jobs("work", [1], timeout=None)
+
+        assert await caller.run_job("work", 1, timeout=math.inf) == 1
+        async with caller.run_jobs("work", [1], timeout=math.inf) as jobs:
+            assert [job.result async for job in jobs] == [1]
+
+
+@pytest.mark.parametrize(
+    ("argument", "function"), [("within", RestartPolicy), ("failure_timeout", node)]
+)
+async def test_infinity_is_not_advised_if_it_does_not_lift_a_limit(argument, function):
+    with pytest.raises(ConfigurationError, match=r"got None$"):
+        await call(function, {argument: None})
