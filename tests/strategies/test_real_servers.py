@@ -2,6 +2,8 @@
 
 import json
 import re
+import shlex
+import shutil
 import sys
 import textwrap
 from contextlib import asynccontextmanager
@@ -215,6 +217,32 @@ async def test_nomad_scales_without_restarts(tmp_path):
 
     for name, lines in logs.items():
         assert [line for line in lines if not line.startswith("up: ")] == [f"started: {name}"]
+
+
+@pytest.mark.slow
+async def test_nomad_keeps_the_count_of_a_scaled_job_in_a_rollout(tmp_path):
+    _, _, scale = nomad_commands()
+    job_file = nomad_job_file()
+    release = shutil.copy(job_file.with_name("main.py"), tmp_path / "release.py")
+    deploy = documented("Nomad", r"`(nomad job run .*?)`")
+    deploy = deploy.replace("PATH", shlex.quote(str(release)))
+    python = f"NOMAD_VAR_python={sys.executable}"
+
+    async with open_nomad_job(tmp_path) as (host, job):
+        await host.run("sh", "-c", scale)
+        await job.wait_for_mesh(4)
+        old_nodes = job.logs().keys()
+
+        # The command would wait for the whole rollout, but the count is settled at its start.
+        async with host.start("env", python, *shlex.split(deploy), cwd=job_file.parent):
+            await until(lambda: job.logs().keys() - old_nodes, 90)
+            deployed = json.loads(await host.run("nomad", "job", "inspect", "my-app"))
+            allocations = await job.allocations()
+
+    [group] = deployed["Job"]["TaskGroups"]
+    assert group["Tasks"][0]["Config"]["args"] == [str(release)]
+    assert group["Count"] == 4
+    assert [allocation["DesiredStatus"] for allocation in allocations].count("run") == 4
 
 
 @pytest.mark.slow
