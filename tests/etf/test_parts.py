@@ -99,9 +99,13 @@ def test_term_without_a_large_binary_is_not_split():
     assert type(encode_bare([MEDIUM] * 100)) is bytes
 
 
-def test_compiled_codec_declines_before_it_encodes_large_text():
+@pytest.mark.parametrize(
+    "term",
+    [("x" * 10**6, "é" * 10**6, 2**64), {(0, 0): bytearray(10**6)}],
+    ids=["large integer", "tuple key"],
+)
+def test_compiled_codec_declines_before_it_copies_large_items(term):
     tracemalloc = pytest.importorskip("tracemalloc")  # PyPy has none
-    term = ("x" * 10**6, "é" * 10**6, 2**64)
 
     tracemalloc.start()
     try:
