@@ -5,6 +5,7 @@ import random
 import re
 import signal
 
+import psutil
 import pytest
 import trio
 
@@ -93,6 +94,21 @@ async def test_node_crash_fails_demo():
         result = await demo.end(None)
     assert_fails(result, 1, "rock exited unexpectedly with code -9")
     await until_gone(*pids(result.out))
+
+
+@pytest.mark.slow
+async def test_nodes_get_no_tls_variable_to_warn_about(monkeypatch):
+    """The demo does not print the log of its nodes, so this looks at their environment."""
+    monkeypatch.setenv("BARNACLE_TLS_CERT_FILE", "node.pem")
+    async with running("demo", "--plain") as demo:
+        (pid,) = pids(await demo.line("| rock  | up"))
+        variables = psutil.Process(pid).environ()
+        result = await demo.end(signal.SIGINT)
+    await until_gone(*pids(result.out))
+
+    assert "BARNACLE_COOKIE" in variables
+    assert "BARNACLE_TLS_CERT_FILE" not in variables
+    assert "does not use TLS" not in result.out + result.err
 
 
 # -- port reservation -----------------------------------------------------------------------------

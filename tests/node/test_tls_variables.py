@@ -1,5 +1,6 @@
 """The ``BARNACLE_TLS_*`` variables turn TLS on for nodes, clients and commands."""
 
+import re
 import shlex
 
 import pytest
@@ -19,6 +20,8 @@ from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import barnacle, environ, tls_flags
 from tests.support.platforms import set_home
 from tests.support.tls_lab import Lab
+
+WARNING = "does not use TLS, although the environment sets"
 
 
 @pytest.fixture
@@ -121,6 +124,67 @@ async def test_password_and_check_name_turn_nothing_on(monkeypatch):
         monkeypatch.setenv("BARNACLE_TLS_CHECK_NAME", "any")
         async with open_node(unique("shop"), cookie=COOKIE) as shop:
             assert await shop.ping(plain.name)
+
+
+@pytest.mark.parametrize(
+    ("values", "listed"),
+    [
+        (
+            {"CERT_FILE": "secret.pem", "CA_FILE": "secret.pem"},
+            "BARNACLE_TLS_CA_FILE, BARNACLE_TLS_CERT_FILE",
+        ),
+        ({"CERT": "", "CA": "", "CHECK_NAME": "any"}, "BARNACLE_TLS_CHECK_NAME"),
+        ({"PASSWORD": "secret"}, "BARNACLE_TLS_PASSWORD"),
+    ],
+    ids=["misspelt paths", "empty paths", "password"],
+)
+async def test_unused_variables_cause_one_warning(node, monkeypatch, caplog, values, listed):
+    for name, value in values.items():
+        monkeypatch.setenv(f"BARNACLE_TLS_{name}", value)
+
+    async with (
+        open_node(unique("shop"), cookie=COOKIE) as shop,
+        open_client_node(epmd([node.name]), cookie=COOKIE) as client,
+    ):
+        assert await shop.ping(node.name)
+
+    warnings = [message.partition(". ")[0] for message in caplog.messages if WARNING in message]
+    assert warnings == [f"{name} {WARNING} {listed}" for name in (shop.name, client.name)]
+    assert "secret" not in caplog.text
+
+
+async def test_remedy_for_misspelt_variables_gives_tls(lab, monkeypatch, caplog):
+    tls = lab.options()
+    monkeypatch.setenv("BARNACLE_TLS_CERT_FILE", str(tls.cert))
+    async with open_node(unique("peer"), cookie=COOKIE, tls=tls) as peer:
+        async with open_node(unique("plain"), cookie=COOKIE) as plain:
+            assert not await plain.ping(peer.name)
+
+        [warning] = (message for message in caplog.messages if WARNING in message)
+        remedy = warning.partition("To turn TLS on, ")[2].partition(". ")[0]
+        for name in re.findall(r"BARNACLE_\w+", remedy):
+            monkeypatch.setenv(name, variables(tls)[name])
+        async with open_node(unique("shop"), cookie=COOKIE) as shop:
+            assert await shop.ping(peer.name)
+
+    assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.parametrize("value", ["", " ", '""'])
+async def test_empty_variables_cause_no_warning(monkeypatch, caplog, value):
+    monkeypatch.setenv("BARNACLE_TLS_CERT", value)
+    monkeypatch.setenv("BARNACLE_TLS_CA_FILE", value)
+    async with open_node(unique("shop"), cookie=COOKIE):
+        assert caplog.messages == []
+
+
+async def test_tls_argument_and_memory_nodes_cause_no_warning(lab, monkeypatch, caplog):
+    monkeypatch.setenv("BARNACLE_TLS_CERT_FILE", "node.pem")
+    async with (
+        open_node(unique("argument"), cookie=COOKIE, tls=lab.options()),
+        open_memory_nodes("memory@h"),
+    ):
+        assert caplog.messages == []
 
 
 @pytest.mark.slow
