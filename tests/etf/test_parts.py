@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from barnacle_trio.etf import Atom, EncodeError, ImproperList, Limits, _speed, decode, encode
+from barnacle_trio.etf import Atom, EncodeError, ImproperList, Limits, Map, _speed, decode, encode
 from barnacle_trio.etf._encode import LARGE_BINARY_BYTES, encode_bare
 from barnacle_trio.etf._split import decode_split
 from tests.fuzz.mutation import mutated
@@ -93,6 +93,13 @@ def test_medium_binaries_beside_a_large_one_are_not_copied(position):
     term.insert(position, LARGE)
 
     assert sum(part is MEDIUM for part in encode_bare(term).parts) == 20
+
+
+def test_large_binary_can_be_in_the_key_of_a_map():
+    term = {(LARGE,): 1}
+
+    assert decode(encode(term)) == term
+    assert Map({LARGE: 1})[LARGE] == 1
 
 
 def test_term_without_a_large_binary_is_not_split():
