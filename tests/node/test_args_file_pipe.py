@@ -2,14 +2,17 @@
 
 import os
 import shlex
+from contextlib import asynccontextmanager
 
 import pytest
+import trio
 
-from barnacle_trio import open_node
+from barnacle_trio import ConfigurationError, NodeOptions, epmd, open_client_node, open_node
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, run_python, running, serving
 from tests.support.platforms import needs_posix
+from tests.support.tls_lab import Lab
 
 pytestmark = [pytest.mark.real_time, needs_posix("a named pipe")]
 
@@ -42,6 +45,34 @@ def pipe(monkeypatch):
     os.close(read_end)
 
 
+def replace_pipe(descriptor, flags):
+    """Make a descriptor the read end of a new pipe that contains ``flags``."""
+    read_end, write_end = os.pipe()
+    os.write(write_end, shlex.join(flags).encode())
+    os.close(write_end)
+    os.dup2(read_end, descriptor)
+    os.close(read_end)
+
+
+@asynccontextmanager
+async def running_with_piped(flags, *arguments, **variables):
+    """Run a command whose ``-args_file`` is a pipe that contains ``flags``."""
+    env = environ(ERL_FLAGS="-args_file /dev/stdin", **variables)
+    async with running(*arguments, env=env) as program:
+        await program.write(shlex.join(flags))
+        await program.stdin.aclose()
+        yield program
+
+
+@pytest.fixture
+async def tls_node(tmp_path):
+    """A node that accepts only TLS, and the flags that its peers need."""
+    lab = Lab(tmp_path)
+    tls = lab.options()
+    async with open_node(unique("tls"), cookie=COOKIE, tls=tls) as node:
+        yield node, lab.flags(tls)[:4]
+
+
 async def test_named_node_does_not_block(fifo_env):
     async with run_python("-c", NAMED_NODE, unique("named"), env=fifo_env) as program:
         assert (await program.end(None)).out == "open\n"
@@ -72,3 +103,53 @@ async def test_named_node_leaves_the_content(pipe):
 async def test_node_without_a_name_reads_the_pipe(pipe):
     async with open_node(cookie=COOKIE) as node:
         assert node.name == "piped@127.0.0.1"
+
+
+async def test_named_node_leaves_a_nested_pipe(pipe, tmp_path, monkeypatch):
+    args_file = tmp_path / "vm.args"
+    args_file.write_text(os.environ["ERL_FLAGS"])
+    monkeypatch.setenv("ERL_FLAGS", shlex.join(["-args_file", str(args_file)]))
+
+    async with open_node(unique("named"), cookie=COOKIE):
+        assert os.read(pipe, 100) == b"-name piped@127.0.0.1"
+
+
+async def test_command_takes_its_name_from_the_pipe(node):
+    name = unique("piped")
+    async with running_with_piped(["-name", name], "run", "local-epmd") as program:
+        await program.line(f"{name} is a node")
+        assert await node.ping(name)
+
+
+async def test_tls_flags_apply_to_serve_and_call(tls_node):
+    node, flags = tls_node
+    name = unique("worker")
+    async with running_with_piped(flags, "serve", served.__name__, BARNACLE_NAME=name) as worker:
+        await worker.line(" serves ")
+        assert await node.ping(name)
+
+        async with running_with_piped(flags, "call", "echo", "--node", name) as call:
+            result = await call.end(None)
+        assert result.code == 0, result
+
+
+async def test_tls_flags_apply_to_a_client(tls_node, pipe):
+    node, flags = tls_node
+    replace_pipe(pipe, flags)
+    async with open_client_node(epmd([node.name]), cookie=COOKIE) as client:
+        assert await client.ping(node.name)
+
+
+def test_flags_do_not_pass_to_another_pipe_with_the_same_path(pipe):
+    assert NodeOptions.from_erl_flags().name == "piped@127.0.0.1"
+    replace_pipe(pipe, [])
+    with pytest.raises(ConfigurationError, match="-name"):
+        NodeOptions.from_erl_flags()
+
+
+async def test_named_pipe_can_give_each_node_new_flags(fifo_env, tmp_path):
+    for name in "first@127.0.0.1", "second@127.0.0.1":
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.Path(tmp_path / "vm.args").write_text, f"-name {name}")
+            options = await trio.to_thread.run_sync(NodeOptions.from_erl_flags, fifo_env)
+        assert options.name == name
