@@ -135,8 +135,9 @@ async def test_password_and_check_name_turn_nothing_on(monkeypatch):
         ),
         ({"CERT": "", "CA": "", "CHECK_NAME": "any"}, "BARNACLE_TLS_CHECK_NAME"),
         ({"PASSWORD": "secret"}, "BARNACLE_TLS_PASSWORD"),
+        ({"CERT-FILE": "secret.pem"}, "BARNACLE_TLS_CERT-FILE"),
     ],
-    ids=["misspelt paths", "empty paths", "password"],
+    ids=["misspelt paths", "empty paths", "password", "hyphen"],
 )
 async def test_unused_variables_cause_one_warning(node, monkeypatch, caplog, values, listed):
     for name, value in values.items():
@@ -151,6 +152,15 @@ async def test_unused_variables_cause_one_warning(node, monkeypatch, caplog, val
     warnings = [message.partition(". ")[0] for message in caplog.messages if WARNING in message]
     assert warnings == [f"{name} {WARNING} {listed}" for name in (shop.name, client.name)]
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("separator", [":", ": ", " ", "-", ":\n"])
+async def test_warning_hides_a_password_in_the_name(monkeypatch, caplog, separator):
+    # This is what `BARNACLE_TLS_PASSWORD:secret==` sets.
+    monkeypatch.setenv(f"BARNACLE_TLS_PASSWORD{separator}secret", "=")
+    async with open_node(unique("shop"), cookie=COOKIE):
+        assert f"{WARNING} BARNACLE_TLS_PASSWORD{separator[0]}***" in caplog.text
+    assert "secret" not in caplog.text.lower()
 
 
 async def test_remedy_for_misspelt_variables_gives_tls(lab, monkeypatch, caplog):
