@@ -243,6 +243,21 @@ async def test_watch_redraws_on_terminal(node):
     assert "Traceback" not in result.out
 
 
+async def test_watch_shows_only_its_note_in_bold(mapper):
+    async with (
+        open_node(unique("shop"), cookie=COOKIE) as node,
+        running("watch", node.name, terminal=True) as watching,
+    ):
+        await watching.wait(lambda: "No other nodes found yet" in watching.out)
+        await node.drain()
+        await watching.wait(lambda: "no response since" in watching.out)
+        result = await watching.end(signal.SIGINT)
+
+    bold = re.findall(r"\x1b\[1m(.*?)\x1b\[0m", result.out)
+    assert bold[0].startswith("no response since")
+    assert "No other nodes found yet" not in "".join(bold)
+
+
 async def test_status_shows_a_waiting_singleton_without_failing():
     async with open_node(unique("shop"), cookie=COOKIE) as node, trio.open_nursery() as nursery:
         nursery.start_soon(node.run_singleton, "boss", trio.sleep_forever)
