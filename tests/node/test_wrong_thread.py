@@ -11,7 +11,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, Exit, ProcessExit, open_node
-from barnacle_trio.distribution._connections import writer
+from barnacle_trio.distribution._connections import connection, writer
 from barnacle_trio.distribution._connections.on_demand import TaskOnDemand
 from barnacle_trio.distribution._protocol.fragments import _Lane
 from barnacle_trio.testing import open_memory_nodes
@@ -43,16 +43,15 @@ def quick_succession(monkeypatch):
 async def connected(request, tmp_path, monkeypatch):
     """A sender, and a mailbox on its peer. Small frames do not start the sender's writer task."""
     monkeypatch.setattr(writer, "DIRECT_WRITE_GAP", -1)
-    monkeypatch.setattr(writer, "BURST_WRITE_GAP", -1)
+    monkeypatch.setattr(connection, "MIN_BURST_MESSAGES", math.inf)
     tls = Lab(tmp_path).options() if request.param == "tls" else None
     async with (
         open_node(unique("sender"), cookie=COOKIE, tls=tls) as sender,
         open_node(unique("receiver"), cookie=COOKIE, tls=tls) as receiver,
         receiver.open_mailbox() as box,
     ):
-        for _ in range(2):  # The second reply comes alone, so it ends any burst.
-            assert await sender.ping(receiver.name)
-            await wait_all_tasks_blocked()
+        assert await sender.ping(receiver.name)
+        await wait_all_tasks_blocked()
         yield sender, box
 
 
@@ -104,6 +103,21 @@ async def test_message_is_not_lost_behind_a_finished_one(connected, monkeypatch)
         assert await box.receive() == bytes(200_000)
         finished.set()
     assert await box.receive() == 1
+
+
+async def test_wake_is_not_lost_while_the_task_falls_asleep(nursery):
+    runs = 0
+
+    async def work():
+        nonlocal runs
+        runs += 1
+        if runs == 1:
+            in_thread(task.wake)
+
+    task = TaskOnDemand(nursery, work, "writer")
+    task.wake()
+    await wait_all_tasks_blocked()
+    assert runs == 2
 
 
 async def test_late_wake_starts_no_task_after_the_end():
