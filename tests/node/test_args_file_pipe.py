@@ -148,8 +148,9 @@ def test_flags_do_not_pass_to_another_pipe_with_the_same_path(pipe):
 
 
 async def test_named_pipe_can_give_each_node_new_flags(fifo_env, tmp_path):
-    for name in "first@127.0.0.1", "second@127.0.0.1":
+    env = fifo_env | {"ERL_ZFLAGS": "-name default@127.0.0.1"}
+    for flags, name in ("-name a@127.0.0.1", "a"), ("-name b@127.0.0.1", "b"), ("", "default"):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(trio.Path(tmp_path / "vm.args").write_text, f"-name {name}")
-            options = await trio.to_thread.run_sync(NodeOptions.from_erl_flags, fifo_env)
-        assert options.name == name
+            nursery.start_soon(trio.Path(tmp_path / "vm.args").write_text, flags)
+            options = await trio.to_thread.run_sync(NodeOptions.from_erl_flags, env)
+        assert options.name.basename == name
