@@ -18,6 +18,7 @@ async def child_output(node, nursery, *arguments):
     async with run_program(*command, env=environ()) as program:
         result = await program.end(None)
     assert result.code == 0, result
+    assert "was forked" not in result.err  # The fork itself must not cause the warning.
     return result.out
 
 
