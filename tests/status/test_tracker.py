@@ -472,6 +472,20 @@ async def test_status_detects_slow_peer(autojump_clock, network):
         assert a.status().peers[B].condition == "slow"
 
 
+async def test_peer_behind_a_cut_is_not_called_up(autojump_clock, network):
+    async with network.open_node(A) as a, network.open_node(B):
+        await a.connect(B)
+        await trio.sleep(6)
+        network.cut(A, B)
+        with trio.fail_after(10):
+            while (headline := a.status().headline).level == "whole":  # noqa: ASYNC110 - no event
+                await trio.sleep(0.5)
+
+    [finding] = headline.findings
+    assert headline.text == "The other node is connected, but 1 is slow"
+    assert finding.text.endswith(": it is busy or stuck, or its network is slow or down")
+
+
 @pytest.mark.parametrize("is_reachable", [True, False])
 async def test_own_stall_does_not_make_a_peer_slow(is_reachable, autojump_clock, network, caplog):
     async with network.open_node(A) as a, network.open_node(B):
