@@ -238,6 +238,45 @@ async def test_healthy_node(node):
     ] == "both nodes have the same name"
 
 
+@pytest.mark.parametrize("command", ["ping", "doctor"])
+@pytest.mark.parametrize(
+    ("variable", "options", "remedy"),
+    [
+        (None, [], "set BARNACLE_COOKIE"),
+        ("", [], "set BARNACLE_COOKIE"),
+        (COOKIE, ["--cookie", ""], "--cookie is empty"),
+    ],
+    ids=["none", "empty variable", "empty option"],
+)
+async def test_missing_cookie(node, tmp_path, command, variable, options, remedy):
+    env = environ(tmp_path, BARNACLE_COOKIE=variable)
+    result = await barnacle(command, node.name, *options, env=env)
+    assert_fails(result, 1, "this command found no cookie")
+    assert remedy in result.out + result.err
+
+
+@pytest.mark.parametrize("command", ["ping", "doctor"])
+async def test_wrong_cookie_is_not_called_missing(node, command):
+    result = await barnacle(command, node.name, "--cookie", "another")
+    assert_fails(result, 1, "the cookies differ")
+
+
+@pytest.mark.parametrize("command", ["ping", "doctor"])
+async def test_missing_cookie_does_not_hide_a_closed_port(tmp_path, command):
+    env = environ(tmp_path, BARNACLE_COOKIE=None)
+    result = await barnacle(command, PEER, "--fixed-port", str(free_port()), env=env)
+    assert_fails(result, 1, "refused")
+
+
+async def test_wrong_base_name_on_a_fixed_port():
+    port = free_port()
+    async with open_node(PEER, cookie=COOKIE, epmd=FixedPort(port)):
+        step, _found, advice = await expect_failure("bop@127.0.0.1", "--fixed-port", port)
+
+    assert step == "handshake"
+    assert advice.startswith(f"if {PEER} is the node that you mean, use that name")
+
+
 async def test_beam_node(erlang, beam):
     steps = await run_doctor(beam.name)
     assert {result["state"] for result in steps.values()} == {"ok"}
