@@ -182,6 +182,8 @@ async def test_waiting_subscriber_gets_the_next_change(single_node, method, memb
         box.join_group("pg", "room")
         changes = single_node.group_changes("pg", "room")
         await anext(changes)
+        idle_changes = single_node.group_changes("pg", "room")  # No task waits for these.
+        await anext(idle_changes)
         nursery.start_soon(expect_change)
         await wait_all_tasks_blocked()
 
@@ -240,6 +242,15 @@ async def test_link_to_an_unconnected_node_can_be_repeated(pair):
         assert await box.receive() == Exit(other.pid, Atom("normal"))
 
 
+@pytest.mark.parametrize("method", ["link", "monitor"])
+async def test_watching_a_connected_peer_is_not_refused(connected, method):
+    sender, other = connected
+    async with sender.open_mailbox(trap_exits=True) as box:
+        in_thread(getattr(box, method), other.pid)
+        await sender.disconnect(other.pid.node.name)
+        assert (await box.receive()).reason == Atom("noconnection")
+
+
 async def test_failed_monitor_never_fires(pair):
     a, b = pair
     async with a.open_mailbox() as box:
@@ -262,3 +273,12 @@ async def test_link_to_an_ended_process_keeps_the_receiver(single_node):
 
         fails_in_thread(box.link, ended.pid)
         box.link(ended.pid)
+
+
+async def test_link_to_an_ended_process_is_not_refused_without_a_receiver(single_node):
+    async with single_node.open_mailbox() as ended:
+        pass
+    async with single_node.open_mailbox() as box:
+        in_thread(box.link, ended.pid)
+        with pytest.raises(ProcessExit, match="noproc"):
+            await box.receive()
