@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  # Every Monday, because a new release of a dependency can break the tests without any commit.
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read

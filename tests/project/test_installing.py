@@ -1,14 +1,17 @@
-"""The build hook, and the examples' images. No container engine is needed."""
+"""The build hook, the tested versions, and the examples' images. No container engine is needed."""
 
 import json
 import re
 import runpy
 import shutil
 import sysconfig
+import tomllib
 import venv
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from tests.blocking.programs import require_modules
 from tests.support.platforms import needs_posix
@@ -33,6 +36,20 @@ def test_reinstalling_leaves_a_loaded_module_intact_with_a_fake_compiler(tmp_pat
     with installed.open() as loaded:
         hook.initialize("editable", {})
         assert (loaded.read(), installed.read_text()) == ("old", "new")
+
+
+def test_constraints_pin_the_dependencies_and_the_build():
+    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    versions = {}
+    for line in (line for line in lines if not line.startswith("#")):
+        assert re.fullmatch(r"[\w.-]+==[\w.]+", line)  # no path, address or option
+        name, version = line.split("==")
+        versions[canonicalize_name(name)] = version
+
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    required = pyproject["project"]["dependencies"] + pyproject["build-system"]["requires"]
+    for requirement in map(Requirement, required):
+        assert versions[canonicalize_name(requirement.name)] in requirement.specifier
 
 
 def create_base_image(folder):
