@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from barnacle_trio._util.containers import BoundedDict
 from .model import AnswerKind
 
-# How many names keep their counts after their last barnacle has closed. Each name has three series
-# of rounds, and by default, OpenTelemetry keeps at most 2,000 series of one metric.
+# How many names keep their counts after their last barnacle has closed. Many more would not help:
+# each name has three series of rounds, and OpenTelemetry's default limit is 2,000 for a metric.
 MAX_CLOSED_NAMES = 500
 
 
