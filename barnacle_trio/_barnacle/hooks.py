@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
+from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 import trio
 
+from barnacle_trio._errors import PeerUnreachable
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._transport import unwrap_transport
 from .joining import Joining
+
+# Returns the error for a call of ``connect`` that was cancelled after the given number of seconds,
+# or None if nothing is known about its dial.
+ExplainTimeout: TypeAlias = Callable[[float], PeerUnreachable | None]
+# The block of such a context manager contains one call of ``connect``.
+WatchDial: TypeAlias = Callable[[], AbstractContextManager[ExplainTimeout]]
+
+
+@contextmanager
+def _watch_nothing() -> Iterator[ExplainTimeout]:
+    yield lambda _seconds: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +37,7 @@ class NodeHooks:
     is_draining: Callable[[NodeName], bool] = lambda _peer: False
     joining: Joining = field(default_factory=Joining)
     listens: bool = True  # Whether other nodes can dial this one.
+    watch_dial: WatchDial = _watch_nothing
 
 
 # The overviews of transports that are not nodes, keyed by `id` because a transport may be
@@ -36,3 +51,12 @@ def hooks_of(transport: object, local: NodeName) -> NodeHooks:
     if isinstance(hooks, NodeHooks):
         return hooks
     return NodeHooks(_overviews.setdefault(id(base), Overview(local)))
+
+
+def dial_watcher_of(transport: object, local: NodeName) -> WatchDial:
+    """Return the hook ``watch_dial``, but only for a node that no other transport wraps.
+
+    A wrapper may have spent the time in its own code, so the node's step need not be what hung.
+    """
+    is_node = hasattr(type(transport), "_hooks_")
+    return hooks_of(transport, local).watch_dial if is_node else _watch_nothing

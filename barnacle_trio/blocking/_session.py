@@ -30,7 +30,14 @@ async def open_session(settings: ClientSettings) -> AsyncIterator[Session]:
         open_client_parts(settings) as (node, barnacle, strategy_label),
         open_background("the client") as nursery,
     ):
-        runtime_of(node).joining.end()  # `Reachability` decides how long this client waits.
-        reachability = Reachability(node.name, barnacle, strategy_label, settings.connect_timeout)
+        runtime = runtime_of(node)
+        runtime.joining.end()  # `Reachability` decides how long this client waits.
+        reachability = Reachability(
+            node.name,
+            barnacle,
+            strategy_label,
+            settings.connect_timeout,
+            explain_wait=runtime.dialler.explain_wait,
+        )
         nursery.start_soon(reachability.run)
         yield Session(node, reachability)

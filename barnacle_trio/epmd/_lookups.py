@@ -8,8 +8,9 @@ from typing import Final
 import trio
 
 from barnacle_trio._errors import BarnacleError
+from barnacle_trio._util.dial_progress import begin_step
 from . import _wire as wire
-from ._client import QUERY_TIMEOUT, fetch_names, lookup, timeout_error
+from ._client import QUERY_TIMEOUT, fetch_names, lookup, query_step, timeout_error
 
 # How many single queries to one host may be in flight before a list is requested. A list costs a
 # port mapper as much as four to five queries, however many names it has: OTP's port mapper searches
@@ -110,7 +111,12 @@ class HostLookups:
 
         A list that was requested before this call counts only if it contains the name.
         """
-        shared = None
+        shared: _SharedList | None = None
+
+        def is_connected() -> bool:
+            return shared is not None and shared.sent.is_set()
+
+        begin_step(lambda: query_step(self._host, self._port, connected=is_connected()))
         with trio.move_on_after(QUERY_TIMEOUT) as scope:
             while True:
                 shared = self._pending_list
@@ -130,8 +136,7 @@ class HostLookups:
                     if is_fresh or (shared.response is not None and name in shared.response.names):
                         return shared.response
                     scope.deadline = trio.current_time() + QUERY_TIMEOUT
-        connected = shared is not None and shared.sent.is_set()
-        raise timeout_error(self._host, self._port, QUERY_TIMEOUT, connected=connected)
+        raise timeout_error(self._host, self._port, QUERY_TIMEOUT, connected=is_connected())
 
     async def _fetch_list(self, shared: _SharedList, seconds: float) -> None:
         with shared.scope:

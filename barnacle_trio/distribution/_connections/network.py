@@ -75,6 +75,8 @@ class Network(Protocol):
     async def dial(self, name: NodeName) -> tuple[trio.abc.Stream, Hashable]:
         """Open a stream to a peer, and return it with the peer's location (see `locate`).
 
+        It calls `begin_step` before each step that can hang.
+
         Raises:
           PeerUnreachable: the peer is not registered, is not listening, or does not respond.
         """
@@ -220,3 +222,9 @@ def remote_address(stream: trio.abc.Stream) -> str:
     """Return the remote IP address of a stream, or an empty string if it has none."""
     _, remote = endpoints(stream)
     return str(remote[0]) if remote else ""
+
+
+def remote_port(stream: trio.abc.Stream) -> int | None:
+    """Return the remote TCP port of a stream, or None if it has none."""
+    _, remote = endpoints(stream)
+    return int(remote[1]) if remote else None
