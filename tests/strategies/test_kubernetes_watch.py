@@ -147,6 +147,43 @@ async def test_late_watch_headers(autojump_clock, kube, how):
         kube.cut()
         populate(kube, *PODS)
         await served.names(*NAMES)
+
+    if how == "late":
+        assert len(kube.asked("list")) == 1
+    else:  # These watches have no data, as after a restore of etcd.
+        gaps = [after - before for before, after in pairwise(kube.asked("list"))]
+        assert gaps
+        assert all(150 < gap <= 150 + 30 + watch.MAX_RETRY_DELAY for gap in gaps)
+
+
+@pytest.mark.parametrize("seconds", [0, 50, 149])
+@pytest.mark.parametrize(
+    "ending", [b"0\r\n\r\n", b"", chunk(b'{"type": "ADD')], ids=["clean", "closed", "inside a line"]
+)
+async def test_short_silent_watches_cause_relist(autojump_clock, kube, seconds, ending):
+    async def end_after_silence(stream):
+        await stream.send_all(head(200, CHUNKED))
+        await trio.sleep(seconds)
+        await stream.send_all(ending)
+
+    kube.always["watch"] = end_after_silence
+    async with serving(kube.strategy()) as served:
+        await served.names(FIRST)
+        populate(kube, *PODS)
+        await trio.sleep(150)
+        assert len(kube.asked("list")) == 1
+        await trio.sleep(seconds + watch.MAX_RETRY_DELAY + watch.WATCH_GRACE_PERIOD)
+        assert (await served.ask()).nodes == NAMES
+
+
+async def test_long_outage_causes_no_relist(autojump_clock, kube):
+    async with serving(kube.strategy()) as served:
+        await served.names(FIRST)
+        kube.go_down()
+        await trio.sleep(600)
+        kube.down = False
+        await served.names(FIRST)
+        await check_keeps_working(served, 600)
     assert len(kube.asked("list")) == 1
 
 
