@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from itertools import accumulate
+from collections.abc import Collection
+from itertools import accumulate, islice
 
 _GAP = " [...] "
 
@@ -38,6 +39,12 @@ def cut_middle(text: str, limit: int = 200) -> str:
 
     tail = limit // 4
     return text[: limit - tail - len(_GAP)] + _GAP + text[-tail:]
+
+
+def join_first(messages: Collection[object], limit: int = 3) -> str:
+    """Join the first ``limit`` messages or exceptions, and count the others."""
+    joined = "; ".join(map(str, islice(messages, limit)))
+    return joined if len(messages) <= limit else f"{joined}; and {len(messages) - limit} more"
 
 
 def cut_at_password(text: str) -> str:

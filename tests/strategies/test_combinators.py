@@ -86,6 +86,52 @@ async def test_single_part_is_transparent(wrap):
     assert mixed.rejected.keys() == {"nonsense", "ä@h", "text '7'", shortened}
 
 
+MANY = [f"n{number}@h" for number in range(11)]
+
+
+@pytest.fixture
+def limit_of_ten_names(monkeypatch):
+    monkeypatch.setattr(_strategy, "MAX_NAMES", 10)
+
+
+async def test_partial_result_is_limited(limit_of_ten_names):
+    at_limit = partial_error(*MANY[:10])
+    assert (await ask(Source(at_limit))).error is at_limit
+
+    error = partial_error(*MANY)
+    for raised in error, ExceptionGroup("zones", [at_limit, partial_error(MANY[10])]):
+        answer = await ask(Source(raised))
+        assert (answer.kind, len(answer.nodes)) == ("partial", 10)
+        assert answer.error.reason.startswith("half of it; the partial result has more than 10 ")
+    assert len(error.partial) == 11  # The strategy may raise it again.
+
+
+WRAPPERS_THAT_ADD_NAMES = {
+    "merge two": lambda source: merge(source, Source([A])),
+    "fallback to another": lambda source: fallback(source, Source([A])),
+    "rename to two": lambda source: rename(source, lambda name: [name, f"other_{name}"]),
+}
+
+
+@pytest.mark.parametrize("name", WRAPPERS | WRAPPERS_THAT_ADD_NAMES)
+async def test_wrappers_limit_partial_results(name, limit_of_ten_names):
+    wrap = (WRAPPERS | WRAPPERS_THAT_ADD_NAMES)[name]
+    with pytest.raises(DiscoveryError, match="more than 10 names") as caught:
+        await wrap(Source(partial_error(*MANY)))(LOCAL)
+    assert len(caught.value.partial) == 10
+
+
+async def test_limit_drops_remembered_names_first(limit_of_ten_names, tmp_path):
+    source = Source([A, B, C])
+    strategy = remember(source, tmp_path / "nodes")
+    await strategy(LOCAL)
+    source.answer = partial_error(*MANY[:9])
+    with pytest.raises(DiscoveryError) as caught:
+        await strategy(LOCAL)
+    assert len(caught.value.partial) == 10
+    assert (await ask(strategy)).fresh_nodes == set(MANY[:9])
+
+
 @pytest.fixture(params=[AsyncMock, MagicMock])
 def mock(request):
     """A mocked strategy. It is also an iterator, which a wrapper must not read into a tuple."""

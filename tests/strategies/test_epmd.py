@@ -6,7 +6,7 @@ from ipaddress import IPv6Address, ip_address
 import pytest
 
 from barnacle_trio import ConfigurationError, NodeName, PeerUnreachable, RemoteProtocolError
-from barnacle_trio.strategies import epmd, local_epmd
+from barnacle_trio.strategies import epmd, local_epmd, peers_of
 from barnacle_trio.strategies._port_mappers import format_address
 from tests.support.epmd_lab import own_epmd, registered, says, stand_in
 from tests.support.strategies import ask, kind_and_nodes, reason
@@ -74,6 +74,12 @@ def test_invalid_arguments(nodes, match):
         epmd(nodes)
     with pytest.raises(ConfigurationError, match="glob"):
         local_epmd(match=7)
+
+
+@pytest.mark.parametrize("make", [epmd, peers_of])
+def test_error_lists_only_the_first_invalid_names(make):
+    with pytest.raises(ConfigurationError, match=r"^'host0'.*'host2'.*; and 97 more$"):
+        make([f"host{number}" for number in range(100)])
 
 
 def test_repr_is_short():

@@ -197,6 +197,7 @@ async def slow_to_cancel(_local):
         (converts_cancellation, OSError, "interrupted"),
         (slow_to_cancel, AssertionError, "to honour a cancellation"),
         (ScriptedStrategy(["no name"]), AssertionError, "invalid node names"),
+        (ScriptedStrategy([f"host{n}" for n in range(100)]), AssertionError, "; and 97 more$"),
         (ScriptedStrategy(HANG), AssertionError, "did not return within"),
         (FakeServedStrategy(starts=False), AssertionError, "did not start"),
         (FakeServedStrategy(cleanup_time=3.0), AssertionError, "to honour a cancellation"),
