@@ -154,6 +154,27 @@ print(client.run(double, 1))
     assert script.finish() == ["2", "4"]
 
 
+def test_export_at_exit_has_all_calls(worker, start_script):
+    script = start_script("""
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
+from barnacle_trio import metrics
+from barnacle_trio._node import metrics as node_metrics
+
+def count_calls(data):
+    exported = {metric.name: metric for metric in data.resource_metrics[0].scope_metrics[0].metrics}
+    points = exported["barnacle.function.calls"].data.data_points
+    return f"{sum(point.value for point in points)}\\n"
+
+node_metrics.READ_TIMEOUT = 30  # for a busy machine
+reader = PeriodicExportingMetricReader(ConsoleMetricExporter(formatter=count_calls), 3_600_000)
+metrics.observe(client, MeterProvider([reader]).get_meter("app"))
+for number in range(5):
+    client.run(double, number)
+""")
+    assert script.finish() == ["5"]
+
+
 @pytest.mark.slow
 def test_exit_ends_thread(worker, start_python, client_env):
     script = start_python("-c", """
