@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio import FixedPort, NodeName, open_node
+from barnacle_trio import CookieRejected, FixedPort, NodeName, PeerUnreachable, open_node
 from barnacle_trio.cli._doctor import _classify_error
 from barnacle_trio.cli._findings import (
     ConnectFailure,
@@ -118,6 +118,21 @@ def test_version_from_flags():
         assert {result.state for result in results} == {"ok"}
         assert [result.step for result in results] == ["handshake", "version", "cookie"]
         assert f"Erlang/OTP {release} or later" in results[1].found
+
+
+@pytest.mark.parametrize(
+    ("error", "found", "advice"),
+    [
+        (CookieRejected("wrong cookie"), "this command found no cookie", "pass a cookie"),
+        (PeerUnreachable("timed out"), "timed out", "check the node's log"),
+    ],
+)
+def test_missing_cookie_is_blamed_only_for_a_rejection(error, found, advice):
+    peer = Identity(PEER, int(FLAGS), 1)
+    attempt = HandshakeAttempt(peer=peer, error=error, no_cookie_advice="pass a cookie")
+    last = check_handshake(PEER, attempt)[-1]
+    assert (last.step, last.state, last.found) == ("cookie", "failed", found)
+    assert last.advice.startswith(advice)
 
 
 # -- fake servers ---------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from opentelemetry.sdk.metrics import MeterProvider, ObservableCounter
 from opentelemetry.sdk.metrics.export import AggregationTemporality, InMemoryMetricReader, Sum
 
 from barnacle_trio import (
+    RemoteError,
     RestartPolicy,
     aio,
     barnacle_child,
@@ -69,6 +70,10 @@ def limit_of_two_names(monkeypatch):
 async def work() -> None: ...
 
 
+async def fail() -> None:
+    raise ZeroDivisionError
+
+
 async def next_measurement():
     await trio.sleep(MEASURE_INTERVAL + 1)
 
@@ -120,6 +125,29 @@ async def test_missed_shutdown_event_is_counted(autojump_clock, backend):
         barnacle = await run_round(node, "main", listener=send)
 
     assert backend.export("missed_events")["main"] == barnacle.status().missed > 0
+
+
+async def test_missed_events_of_one_name_add_up(autojump_clock, backend):
+    send, _receive = trio.open_memory_channel(1)
+    send.send_nowait("this fills the channel")
+    async with open_node() as node:
+        backend.observe(node)
+        barnacles = [await run_round(node, "main", listener=send.clone()) for _ in range(2)]
+
+    first, second = (barnacle.status().missed for barnacle in barnacles)
+    assert min(first, second) > 0
+    assert backend.export("missed_events") == {"main": first + second}
+
+
+async def test_last_export_has_a_function_that_only_failed(autojump_clock, backend):
+    async with open_node() as node, trio.open_nursery() as nursery:
+        backend.observe(node)
+        await nursery.start(node.serve, work.implement(fail))
+        with pytest.raises(RemoteError):
+            await node.run(work)
+        nursery.cancel_scope.cancel()
+
+    assert backend.export("function.runs", "result") == {"ok": 0, "error": 1, "cancelled": 0}
 
 
 async def test_counters_continue_after_a_child_restarts(autojump_clock, backend):
