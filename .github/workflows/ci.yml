@@ -4,9 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Every Monday, because a new release of a dependency can break the tests without any commit.
-  schedule:
-    - cron: "17 4 * * 1"
+  workflow_call: # for weekly.yml
 
 permissions:
   contents: read
