@@ -25,7 +25,10 @@ NOPROC = Atom("noproc")
 
 
 class NotServedError(ProcessDown):
-    """The node in ``options(node=...)`` does not serve the function. The call has not run."""
+    """The node in ``options(node=...)`` does not serve the function, or was lost.
+
+    The call has not run.
+    """
 
     def __str__(self) -> str:
         return str(self.process)
