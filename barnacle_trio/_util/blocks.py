@@ -1,7 +1,8 @@
-"""Explains the misuse of context managers, some of which look like iterators or coroutines."""
+"""Wrappers for context managers. Most explain a misuse, such as awaiting or iterating over one."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Generic, NoReturn, TypeVar
 
@@ -64,3 +65,32 @@ class SyncBlock(SingleUse, Generic[T]):
 
     def __exit__(self, *exc_info: Any) -> bool | None:
         return self._manager.__exit__(*exc_info)
+
+
+class DualBlock(Generic[T]):
+    """Lets ``async with`` enter a synchronous context manager too, like Trio's memory channels.
+
+    ``checkpoint`` yields to the event loop on which the block runs.
+    """
+
+    def __init__(
+        self, manager: AbstractContextManager[T], checkpoint: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._manager = manager
+        self._checkpoint = checkpoint
+
+    def __enter__(self) -> T:
+        return self._manager.__enter__()
+
+    def __exit__(self, *exc_info: Any) -> bool | None:
+        return self._manager.__exit__(*exc_info)
+
+    async def __aenter__(self) -> T:
+        # A checkpoint here would let other tasks run first, so a listener would miss their events.
+        return self.__enter__()
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *details: Any) -> bool | None:
+        is_handled = self.__exit__(error_type, *details)
+        if error_type is None:  # Otherwise a cancellation could replace the block's exception.
+            await self._checkpoint()  # noqa: ASYNC102 - the cleanup is done
+        return is_handled

@@ -141,3 +141,23 @@ async def test_result_survives_a_cancelled_receive():
                 job = received[0] if received else await poll(results)
             assert job.result == passes
         tasks.cancel_scope.cancel()
+
+
+@in_loop
+async def test_listener_opens_with_either_statement():
+    async with (
+        open_memory_nodes(LOCAL, PEER) as (node, _),
+        aio.open_barnacle(epmd([PEER]), node) as barnacle,
+        barnacle.open_listener() as first,
+    ):
+        with barnacle.open_listener() as second:
+            for events in (first, second):
+                while not isinstance(event := await events.receive(), NodeUp):
+                    pass
+                assert event.node == PEER
+
+        async with barnacle.open_listener() as third:
+            pass
+        for events in (second, third):
+            with pytest.raises(trio.ClosedResourceError):
+                events.receive_nowait()
