@@ -1,0 +1,200 @@
+"""Run the manual's recipe for dividing work among the nodes, through outages and drains."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+
+from barnacle_trio import NodeUp, epmd, open_barnacle, open_node, remember
+from barnacle_trio.testing import EventRecorder, ScriptedStrategy, open_memory_nodes
+from tests.aio.loops import in_loop
+from tests.remote.shop import nap
+from tests.support.cli_lab import run_python
+from tests.support.pages import block_with
+from tests.support.process import until
+
+RECIPE = block_with("python", "def follow_nodes")
+A, B, C = NAMES = ["limiter1@127.0.0.1", "limiter2@127.0.0.1", "limiter3@127.0.0.1"]
+OUTAGE = OSError("the name server is down")
+
+
+def load_recipe(source, divide_work):
+    """Return the recipe's `keep_following`, with the user's code in place of `divide_work`."""
+    namespace = {"asyncio": asyncio}
+    exec(source, namespace)  # noqa: S102 - the manual's own code
+    namespace["divide_work"] = divide_work
+    return namespace["keep_following"]
+
+
+@asynccontextmanager
+async def following(node, before=trio.lowlevel.checkpoint):
+    """Run the recipe, and yield the list of its divisions. Each one awaits ``before`` first."""
+    divisions = []
+
+    async def divide_work(names):
+        await before()
+        divisions.append(names)
+
+    scope = trio.CancelScope()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(load_recipe(RECIPE.code(), divide_work), node, scope)
+        yield divisions
+        scope.cancel()
+
+
+@pytest.fixture
+async def cluster(network):
+    """Three nodes of the recipe's kind, of which the first is connected to the others."""
+    async with network.open_node(A) as a, network.open_node(B) as b, network.open_node(C) as c:
+        await a.connect(B)
+        await a.connect(C)
+        yield a, b, c
+
+
+async def test_node_that_starts_while_discovery_is_down(autojump_clock):
+    async with (
+        open_memory_nodes(*NAMES, "web@127.0.0.1") as (a, b, c, web),
+        open_barnacle(epmd([C]), a),
+        open_barnacle(epmd([C]), b),
+        open_barnacle(epmd([C]), web),
+        open_barnacle(ScriptedStrategy(OUTAGE), c) as barnacle,
+        following(c) as divisions,
+    ):
+        await trio.sleep(120)
+        assert c.nodes.value == {A, B, web.name}
+        assert not barnacle.nodes.value
+        assert divisions[-1] == NAMES
+
+
+async def test_only_the_majority_takes_work_in_a_partition(autojump_clock, cluster, network):
+    a, b, _ = cluster
+    async with following(a) as of_a, following(b) as of_b:
+        network.cut(A, B)
+        await trio.sleep(60)
+        assert (of_a[-1], of_b[-1]) == ([A, C], [])
+
+        network.heal(A, B)
+        await a.connect(B)
+        await trio.sleep(1)
+        assert (of_a[-1], of_b[-1]) == (NAMES, [A, B])
+
+
+async def fail():
+    raise OSError("the database is down")
+
+
+@pytest.mark.parametrize(
+    ("first_step", "errors"),
+    [(fail, 1), (trio.sleep_forever, 1), (partial(trio.sleep, 20), 0)],
+    ids=["fails", "hangs", "is slow"],
+)
+async def test_latest_set_is_used_whatever_user_code_does(
+    first_step, errors, autojump_clock, cluster, caplog
+):
+    a, _, _ = cluster
+    steps = iter([first_step])
+    async with following(a, lambda: next(steps, trio.lowlevel.checkpoint)()) as divisions:
+        await trio.sleep(0.5)
+        await a.disconnect(C)
+        await trio.sleep(60)
+
+    assert divisions[-1] == [A, B]
+    assert caplog.text.count("cannot divide the work") == errors
+
+
+async def test_only_workers_omits_peers_that_do_not_serve_or_drain(
+    autojump_clock, cluster, nursery
+):
+    a, b, _ = cluster
+    await nursery.start(b.serve, nap)
+    nursery.start_soon(a.run, nap, 3)  # This call keeps the drain going.
+    async with following(a) as divisions:
+        await trio.sleep(1)
+        assert await a.workers(nap) == [B]
+
+        nursery.start_soon(b.drain)
+        await trio.sleep(1)
+        assert await a.workers(nap) == []
+        assert divisions == [NAMES]
+
+        await trio.sleep(10)
+        assert divisions == [NAMES, [A, C]]
+
+
+async def test_remember_finds_the_peers_while_discovery_is_down(network, tmp_path):
+    path = tmp_path / "nodes.json"
+    async with network.open_node(A):
+        async with (
+            network.open_node(B) as node,
+            open_barnacle(remember(epmd([A]), path), node),
+        ):
+            await until(path.exists)
+
+        recorder = EventRecorder()
+        strategy = remember(ScriptedStrategy(OUTAGE), path)
+        async with (
+            network.open_node("limiter2@127.0.0.2") as moved,
+            open_barnacle(strategy, moved, listener=recorder.send) as barnacle,
+        ):
+            assert await barnacle.wait_for_nodes(1) == {A}
+            assert [event.node for event in recorder.of(NodeUp)] == [A]
+
+
+@pytest.mark.real_time
+async def test_program_keeps_its_share_during_its_own_drain(tmp_path):
+    # With a slow exit, a loop that was not cancelled has the time to report the empty set.
+    drain = "await barnacle.drain(grace=10)"
+    assert RECIPE.text.count(drain) == 1
+    source = RECIPE.text.replace(drain, f"{drain}; await trio.sleep(0.1)")
+    (tmp_path / "limiter.py").write_text(source, encoding="utf-8")
+
+    async with (
+        open_node("limiter_a@127.0.0.1", cookie="my_cookie") as a,
+        open_node("limiter_b@127.0.0.1", cookie="my_cookie") as b,
+        run_python("limiter.py", cwd=tmp_path) as program,
+    ):
+        with_all = await program.line(f"'{a.name}', '{b.name}'")
+        result = await program.end()
+
+    assert (result.code, result.err) == (0, "")
+    assert result.out.splitlines()[-1] == with_all
+
+
+def recipe_for_asyncio():
+    """Return the recipe with the changes that the page gives for asyncio."""
+    source = RECIPE.code()
+    for old, new in {
+        "with trio.fail_after(": "async with asyncio.timeout(",
+        "trio.sleep(1)": "asyncio.sleep(0)",
+        ", scope: trio.CancelScope": "",
+        "with scope:": "if True:",
+    }.items():
+        assert source.count(old) == 1
+        source = source.replace(old, new)
+    return source
+
+
+@in_loop
+async def test_recipe_on_asyncio(caplog):
+    divisions = asyncio.Queue()
+
+    async def divide_work(names):
+        divisions.put_nowait(names)
+        if not caplog.records:
+            await fail()
+
+    keep_following = load_recipe(recipe_for_asyncio(), divide_work)
+    async with open_memory_nodes(*NAMES) as (a, _, _), asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(keep_following(a))
+        assert [await divisions.get(), await divisions.get()] == [[], []]
+        for peer, names in [(B, [A, B]), (C, NAMES)]:
+            await a.connect(peer)
+            assert await divisions.get() == names
+
+        task.cancel()
+        await a.drain()
+
+    assert divisions.empty()
+    assert caplog.messages == ["cannot divide the work, trying again"]
