@@ -44,6 +44,13 @@ def test_only_a_context_manager_should_be_entered(transport, advised):
     assert ("enter it first" in str(caught.value)) == advised
 
 
+@pytest.mark.parametrize(("transport", "advised"), [("me@127.0.0.1", True), (object(), False)])
+def test_name_in_place_of_the_node_gets_advice(transport, advised):
+    with pytest.raises(ConfigurationError, match="lacks name") as caught:
+        open_barnacle(ScriptedStrategy(), transport)
+    assert ("async with open_node(name) as node" in str(caught.value)) == advised
+
+
 async def test_empty_registered_name_is_refused(autojump_clock):
     async with MemoryNetwork().open_node("a@127.0.0.1") as node:
         with pytest.raises(ConfigurationError, match="registered_name must be"):
