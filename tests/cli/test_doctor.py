@@ -404,6 +404,7 @@ async def test_node_behind_port_forward():
 
     assert step == "handshake"
     assert f'start it as {PEER}, with listen=("0.0.0.0", {port}), or "::" for IPv6' in advice
+    assert f'--listen 0.0.0.0:{port}, or "[::]:{port}"' in advice
     assert "172.17.0.2" not in advice
 
 

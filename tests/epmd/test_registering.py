@@ -112,7 +112,7 @@ async def test_startup_errors_give_advice(autojump_clock, nursery):
         (
             {"listen": ("192.0.2.1", 0)},
             ConfigurationError,
-            r"192\.0\.2\.1.*such address; use listen=",
+            r"192\.0\.2\.1.*such address.* with listen=",
         ),
     ):
         with pytest.raises(error, match=hint):

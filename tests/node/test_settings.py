@@ -1,5 +1,6 @@
 """Node names, environment variables and strategy strings, including common mistakes."""
 
+import errno
 import json
 import time
 import traceback
@@ -10,6 +11,7 @@ from barnacle_trio import (
     ConfigurationError,
     CookieRejected,
     DiscoveryError,
+    FixedPort,
     NodeName,
     NodeOptions,
     PeerUnreachable,
@@ -20,6 +22,8 @@ from barnacle_trio import (
     remember,
 )
 from barnacle_trio._strategy import discover
+from barnacle_trio.cli._options import parse_listen
+from barnacle_trio.distribution._connections import tcp
 from barnacle_trio.strategies._hosts_file import parse_hosts
 from barnacle_trio.strategies._spec import parse_words
 from tests.support.beam import COOKIE, unique
@@ -298,3 +302,25 @@ async def test_host_name_in_listen_names_both_wildcards():
     with pytest.raises(ConfigurationError, match=r"0\.0\.0\.0 for all IPv4 .* :: for all IPv6"):
         async with open_node("a@::1", cookie=COOKIE, listen=("app.invalid", 0)):
             pass
+
+
+@pytest.mark.parametrize(
+    ("host", "mapper", "option"),
+    [
+        ("192.0.2.7", None, "0.0.0.0:9100"),
+        ("192.0.2.7", FixedPort(9200), "0.0.0.0:9200"),
+        ("2001:db8::7", None, '"[::]:9100"'),
+    ],
+)
+async def test_advice_for_a_forwarded_address(host, mapper, option, autojump_clock, monkeypatch):
+    def lack_address(_addresses, _port):
+        raise OSError(errno.EADDRNOTAVAIL, "no such address")
+
+    # Some machines allow binding to any address.
+    monkeypatch.setattr(tcp, "listen_on", lack_address)
+    with pytest.raises(ConfigurationError) as caught:
+        async with open_node(f"app@{host}", cookie="c" * 32, epmd=mapper):
+            pass
+
+    wildcard, port = parse_listen(option.strip('"'))
+    assert f'listen=("{wildcard}", {port}) or --listen {option}.' in str(caught.value)

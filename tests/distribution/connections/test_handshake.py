@@ -419,3 +419,4 @@ def test_unknown_flags_are_dropped(word):
 def test_advice_for_a_port_forward_covers_ipv6():
     error = WrongNode(NodeName("bob@::1"), NodeName("bob@fd00::7"))
     assert 'listen=("0.0.0.0", PORT), or "::" for IPv6' in str(error)
+    assert "--listen 0.0.0.0:PORT" in str(error)
