@@ -2,8 +2,8 @@
 
 The log should follow the cause of an outage, but only the text of an error tells one cause from
 another. That text can change with every dial, as with the port of a peer that keeps crashing, and
-two causes can alternate for hours. Logging each change would flood the log, and waiting for a text
-that lasts would miss such causes. So changes are logged, but at a limited rate.
+two causes can alternate for hours. Logging each new message would flood the log, and waiting for
+one that lasts would miss such causes. So changes are logged, but at a limited rate.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class LoggedFailures:
     """What the log says about the failed dials of one peer."""
 
     # The classes of the errors that were logged in this outage. They are kept by name, because a
-    # transport may define its class anew in each call.
+    # transport may define a new class in each call.
     _classes: tuple[str, ...] = ()
     _last_cause: str | None = None
     _last_line_at: float = -math.inf

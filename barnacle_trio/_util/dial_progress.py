@@ -86,8 +86,3 @@ def begin_step(describe: DescribeStep) -> None:
 def is_dialling() -> bool:
     """Return whether the current task is performing a node's dial."""
     return _progress.get() is not None
-
-
-def firewall_advice(port: int) -> str:
-    """Return the advice for a silent port. A host that is down looks the same as a firewall."""
-    return f"check that the host is up, and that firewalls allow TCP port {port}"

@@ -101,3 +101,4 @@ async def test_frozen_port_mapper(tmp_path):
         for report in await shop.reports():
             assert f"port {MAPPER_PORT}" in report
             assert "the program that runs it is frozen" in report
+            assert "with `--address IP`" in report
