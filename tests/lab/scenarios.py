@@ -112,7 +112,9 @@ async def notice_and_heal(trial, cluster, what, apply, pairs, whole):
     """Apply a fault, and measure how long it takes to be noticed and to heal."""
     await trio.sleep(4)  # Let every node answer its first probe.
     with cluster.record_fault(what, whole=whole) as fault, apply:
-        noticed = await cluster.wait_down(pairs, 100) - fault.begin
+        # A handshake fits through an MTU hole, so the first side to notice may reconnect before the
+        # other side is down. Whether both are ever down at the same moment is a matter of chance.
+        noticed = await cluster.wait_reported("down", pairs, 100, since=fault.begin) - fault.begin
     trial.record("noticed by both sides, s", noticed, 20)
     trial.record("healed to a mesh, s", await cluster.mesh(60) - fault.end, 2.0)
 
