@@ -3,6 +3,7 @@
 import gzip
 import math
 import random
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -173,6 +174,57 @@ async def test_short_silent_watches_cause_relist(autojump_clock, kube, seconds, 
         await trio.sleep(150)
         assert len(kube.asked("list")) == 1
         await trio.sleep(seconds + watch.MAX_RETRY_DELAY + watch.WATCH_GRACE_PERIOD)
+        assert (await served.ask()).nodes == NAMES
+
+
+async def end_watches_like_a_proxy(kube):
+    """Close each connection before the server sends its first bookmark."""
+    while True:
+        await trio.sleep(50)
+        kube.cut()
+
+
+FAILING_LISTS = {
+    "403": replies(403, {}),
+    "410": replies(410, {}),
+    "429": replies(429, {}, "Retry-After: 120"),
+    "hangs up": sends(),
+    "hangs": sends(then=trio.sleep_forever),
+    "hangs in the body": sends(head(200, CHUNKED), then=trio.sleep_forever),
+    "has no last page": replies(200, {"metadata": {"continue": "1"}, "kind": "PodList"}),
+}
+
+
+@pytest.mark.parametrize("name", FAILING_LISTS)
+async def test_failed_list_does_not_disturb_short_watches(autojump_clock, kube, nursery, name):
+    nursery.start_soon(end_watches_like_a_proxy, kube)
+    async with serving(kube.strategy()) as served:
+        await served.names(FIRST)
+        kube.always["list"] = FAILING_LISTS[name]
+        kube.delay["list"] = 1
+        await check_keeps_working(served, 220)
+
+        assert len(kube.asked("list")) > 1
+        first_list = kube.asked("list")[1]
+        next_watch = min(at for at in kube.asked("watch") if at > first_list)
+        assert next_watch - first_list <= 15
+
+        populate(kube, *PODS)
+        await trio.sleep(1)
+        assert (await served.ask()).nodes == NAMES
+
+
+async def test_failed_list_after_silent_watches_is_repeated(autojump_clock, kube):
+    kube.always["watch"] = sends(head(200, CHUNKED), then=partial(trio.sleep, 50))
+    async with serving(kube.strategy()) as served:
+        await served.names(FIRST)
+        kube.always["list"] = replies(429, {})
+        populate(kube, *PODS)
+        await check_keeps_working(served, 3600)
+        assert 20 <= len(kube.asked("list")) - 1 <= 24
+
+        del kube.always["list"]
+        await trio.sleep(160)
         assert (await served.ask()).nodes == NAMES
 
 
