@@ -203,8 +203,15 @@ class PartitionGuard:
             return
 
         reply = await self._try_call(beam_members[0], "net_adm", "ping", node)
-        if reply is PONG and self._peers.get(node) is None:
-            self._isolate(node)
+        if reply is not PONG:
+            return
+
+        # A ping waits for a frozen node, so the node may have returned since our last dial failed.
+        try:
+            await self._connect(node)
+        except Exception:
+            if self._peers.get(node) is None and not self.is_isolated:
+                self._isolate(node)
 
     def _isolate(self, unreachable: NodeName) -> None:
         self._isolated_by = unreachable

@@ -52,8 +52,11 @@ class Partition:
         nodes = (self.unreachable, *members)
         await until(lambda: all(self.beam.name not in node.nodes.value for node in nodes))
 
-    async def repair(self, member):
+    def unblock(self, member):
         self._repaired.add(member.name)
+
+    async def repair(self, member):
+        self.unblock(member)
         await connect(member, self.unreachable)
 
 
@@ -109,6 +112,24 @@ async def wait_until_merged(members, others=()):
     """Wait until the members share their names with each other and with ``others``."""
     names = {node.name for node in (*members, *others)}
     await until(lambda: all(node.members.value == names - {node.name} for node in members))
+
+
+async def test_node_that_returns_during_the_ping_causes_no_isolation(partition, monkeypatch):
+    monkeypatch.setattr(partitions, "UNREACHABLE_TIMEOUT", 0.3)
+    async with partition.open_member("x") as member:
+        guard = partition_guard(member)
+        call = guard._call
+
+        async def call_and_unblock(*arguments):
+            reply = await call(*arguments)
+            if reply is partitions.PONG:
+                partition.unblock(member)
+            return reply
+
+        monkeypatch.setattr(guard, "_call", call_and_unblock)
+        await connect(member, partition.beam)
+        await wait_until_merged([member], [partition.beam, partition.unreachable])
+        assert "apart" not in [event.event for event in member.status().events]
 
 
 @pytest.mark.parametrize("partition", ["python", "beam"], indirect=True)
