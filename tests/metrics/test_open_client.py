@@ -1,13 +1,19 @@
 """OpenTelemetry exports of a blocking client that is still open."""
 
+import math
 import os
 import threading
+import traceback
+from contextlib import contextmanager
 
 import pytest
 import trio
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
 
-from barnacle_trio import remote
+from barnacle_trio import metrics, remote
 from barnacle_trio._node import metrics as node_metrics
+from barnacle_trio.metrics import _otel
 from barnacle_trio.testing import open_client
 from tests.metrics.test_otel import Telemetry, fail_to_dial, open_node
 from tests.support.platforms import needs_posix
@@ -42,9 +48,14 @@ def client(monkeypatch):
 
 
 @pytest.fixture
-def exported_calls(client):
+def telemetry(client):
     telemetry = Telemetry()
     telemetry.observe(client)
+    return telemetry
+
+
+@pytest.fixture
+def exported_calls(telemetry):
     return lambda: telemetry.value("barnacle.function.calls", {"function": "work", "outcome": "ok"})
 
 
@@ -73,21 +84,109 @@ def test_blocked_loop_delays_only_one_export(client, exported_calls, requests, m
     assert exported_calls() == 3
 
 
+@pytest.fixture
+def blocked_loop(client, monkeypatch):
+    """Return a context manager that blocks the client's event loop."""
+    monkeypatch.setattr("barnacle_trio.blocking._loop.PAUSE_TIMEOUT", WAIT_TIMEOUT)
+
+    @contextmanager
+    def block():
+        resume = threading.Event()
+        client._loop().pause(until=resume)
+        try:
+            yield
+        finally:
+            resume.set()
+
+    return block
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_idle", [False, True], ids=["measuring", "idle"])
+def test_short_flush_exports_the_last_measurement(is_idle, client, blocked_loop):
+    exports = []
+    exporter = ConsoleMetricExporter(formatter=lambda data: exports.append(data) or "")
+    reader = PeriodicExportingMetricReader(exporter, math.inf)
+    provider = MeterProvider([reader], shutdown_on_exit=False)
+    client.run(work)
+    metrics.observe(client, provider.get_meter("app"))
+    client.run(work)
+    if is_idle:  # As after five minutes without an export.
+        client._call_with_node(lambda node: node._runtime.metrics._is_current.clear())
+
+    with blocked_loop():
+        assert provider.force_flush(timeout_millis=4000)  # Shorter than the test's `READ_TIMEOUT`.
+
+    [export] = exports
+    exported = export.resource_metrics[0].scope_metrics[0].metrics
+    [calls] = [metric for metric in exported if metric.name == "barnacle.function.calls"]
+    assert sum(point.value for point in calls.data.data_points) == 1
+
+
+def test_short_flushes_share_one_wait(client, telemetry, blocked_loop, requests, monkeypatch):
+    monkeypatch.setattr(node_metrics, "READ_TIMEOUT", 0.003)
+    [writer] = _otel._instruments[telemetry.provider.get_meter("app")]._writers
+    for _ in range(2):
+        requests.clear()
+        with blocked_loop():
+            for _ in range(5):
+                writer.refresh_from_thread(0.002)
+
+        # The first wait leaves time for a second one, which may be for the export at exit.
+        assert len(requests) == 2
+        client.run(work)
+
+
+def test_export_after_the_client_has_closed(client, exported_calls):
+    client.run(work)
+    client.close()
+    assert exported_calls() == 1
+
+
 def test_export_in_the_client_thread_does_not_wait(client, exported_calls, requests):
     client._call_with_node(lambda _node: exported_calls())
     assert requests == []
 
 
-@needs_posix("fork")
-@pytest.mark.filterwarnings("ignore:.* is multi-threaded:DeprecationWarning")
-def test_export_in_a_forked_child_does_not_wait(exported_calls, requests):
+def check_in_forked_child(check):
     pid = os.fork()
     if pid == 0:
         try:
-            exported_calls()
+            check()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
         finally:
-            os._exit(len(requests))
+            os._exit(1)
     assert os.waitpid(pid, 0) == (pid, 0)
+
+
+@needs_posix("fork")
+@pytest.mark.filterwarnings("ignore:.* is multi-threaded:DeprecationWarning")
+def test_export_in_a_forked_child_does_not_wait(client, exported_calls, requests):
+    def exports_the_values_of_the_parent():
+        requests.clear()
+        assert exported_calls() == 1
+        assert requests == []
+
+    client.run(work)
+    assert exported_calls() == 1
+    check_in_forked_child(exports_the_values_of_the_parent)
+
+
+@needs_posix("fork")
+@pytest.mark.filterwarnings("ignore:.* is multi-threaded:DeprecationWarning")
+def test_node_of_a_forked_child_continues_the_counters(client, telemetry, exported_calls):
+    def exports_its_own_calls_too():
+        with open_client(work) as own_client:
+            telemetry.observe(own_client)
+            for _ in range(7):
+                own_client.run(work)
+            assert exported_calls() == 1 + 7
+
+    client.run(work)
+    assert exported_calls() == 1
+    check_in_forked_child(exports_its_own_calls_too)
 
 
 async def test_export_does_not_wait_for_other_nodes(requests):
