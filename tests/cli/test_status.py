@@ -30,6 +30,28 @@ def epmd_port(port, monkeypatch):
     return port
 
 
+@pytest.mark.parametrize(
+    ("variable", "arguments", "warns"),
+    [
+        ("127.0.0.1,192.0.2.1", [], True),
+        ("::", [], True),
+        ("a-host-name", [], True),
+        ("192.0.2.1", ["--address", "127.0.0.1"], False),
+        ("localhost, 127.0.0.1,::1", [], False),
+        (" ", [], False),
+        (None, [], False),
+    ],
+)
+async def test_epmd_command_warns_of_ignored_variable(variable, arguments, warns, epmd_port):
+    async with running("epmd", *arguments, env=environ(ERL_EPMD_ADDRESS=variable)) as served:
+        addresses = ", ".join(["loopback", *arguments[1:]])
+        assert await served.line("port mapper") == f"port mapper on port {epmd_port}: {addresses}"
+        result = await served.end()
+
+    assert result.code == 0
+    assert ("ERL_EPMD_ADDRESS" in result.err and "--address" in result.err) == warns
+
+
 async def test_epmd_command(epmd_port):
     async with running("epmd") as served:
         assert await served.line("port mapper") == f"port mapper on port {epmd_port}: loopback"

@@ -47,3 +47,4 @@ async def test_unreachable_epmd_is_diagnosed(caplog, port):
             lambda: "hidden@127.0.0.9 is running, but other nodes cannot find it" in caplog.text
         )
     assert "found@127.0.0.1 is running" not in caplog.text
+    assert "barnacle epmd --address IP" in caplog.text

@@ -131,7 +131,7 @@ async def reconnect(overview, reasons, *, restarts=False, interval=5.0):
     [
         (["lost"] * 3, False, "disconnects", "hidden=True"),
         (["lost"] * 3, True, "restarts", "restarting"),
-        (["replaced"] * 3, True, "restarts", "restarting"),
+        (["replaced"] * 3, True, "restarts", "two programs have its name"),
         (["lost", "silent", "lost"], False, "unresponsive", "overloaded"),
     ],
 )

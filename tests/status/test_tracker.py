@@ -545,11 +545,12 @@ async def test_other_nodes_locate_the_problem(autojump_clock, alive, network):
 
 
 async def test_wrong_node_remedy_is_not_cut_off(caplog, autojump_clock):
-    name = NodeName("my_app@10.0.0.12")
+    name, actual = (NodeName("my_app@".ljust(120, letter)) for letter in "ab")
     transport = FakeTransport()
-    transport.peer(name).on_connect = WrongNode(name, NodeName("my_app@web-2"))
-    async with open_barnacle(epmd([name]), transport):
+    transport.peer(name).on_connect = WrongNode(name, actual)
+    async with open_barnacle(epmd([name]), transport) as barnacle:
         await trio.sleep(1)
+        assert barnacle.status().peers[name].error.text.endswith("(clusterIP: None)")
     assert "(clusterIP: None); retrying" in caplog.text
 
 

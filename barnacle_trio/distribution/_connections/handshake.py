@@ -258,7 +258,10 @@ def _check_status(status: bytes, name: NodeName) -> None:
         case b"sok" | b"sok_simultaneous":
             return
         case b"snok":
-            raise HandshakeNok(f"{name} is already dialling this node")
+            raise HandshakeNok(
+                f"{name} declined the handshake: either its address leads back to this node or "
+                "to another node with this node's name, or it is already dialling this node"
+            )
         case b"snot_allowed":
             raise HandshakeRefused(f"{name} does not allow this node to connect")
 

@@ -183,6 +183,15 @@ async def test_invalid_host_is_unreachable(host):
             assert await box.receive() == Down(ref, remote_pid, Atom("noconnection"))
 
 
+async def test_address_that_leads_back_to_this_node(autojump_clock, monkeypatch):
+    dial = _MemoryInterface.dial
+    monkeypatch.setattr(_MemoryInterface, "dial", lambda self, _name: dial(self, A))
+    async with open_memory_nodes(A) as (node,):
+        with pytest.raises(PeerUnreachable, match="its address leads back to this node"):
+            await node.connect(B)
+        assert trio.current_time() == pytest.approx(7)
+
+
 @needs_loopback_addresses
 async def test_new_name_on_fixed_port_is_not_a_name_conflict():
     open_pod = partial(open_node, cookie=COOKIE, epmd=FixedPort(free_port()))
