@@ -1,6 +1,7 @@
 """Run the manual's recipe for dividing work among the nodes, through outages and drains."""
 
 import asyncio
+import time
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -21,11 +22,11 @@ OUTAGE = OSError("the name server is down")
 
 
 def load_recipe(source, divide_work):
-    """Return the recipe's `keep_following`, with the user's code in place of `divide_work`."""
-    namespace = {"asyncio": asyncio}
+    """Return the recipe's `follow_nodes`, with the user's code in place of `divide_work`."""
+    namespace = {"asyncio": asyncio, "time": time}
     exec(source, namespace)  # noqa: S102 - the manual's own code
     namespace["divide_work"] = divide_work
-    return namespace["keep_following"]
+    return namespace["follow_nodes"]
 
 
 @asynccontextmanager
@@ -104,6 +105,53 @@ async def test_latest_set_is_used_whatever_user_code_does(
     assert caplog.text.count("cannot divide the work") == errors
 
 
+async def test_each_short_outage_is_retried(autojump_clock, cluster):
+    a, _, _ = cluster
+
+    async def query_database():
+        if trio.current_time() < back_at:
+            await fail()
+
+    back_at = trio.current_time() + 55
+    async with following(a, query_database) as divisions:
+        await trio.sleep(600)
+        back_at = trio.current_time() + 55
+        await a.disconnect(C)
+        await trio.sleep(600)
+
+    assert divisions == [NAMES, [A, B]]
+
+
+async def test_change_during_a_retry_is_not_lost(autojump_clock, cluster):
+    a, _, _ = cluster
+    steps = iter([fail, partial(a.connect, C)])
+    async with following(a, lambda: next(steps, trio.lowlevel.checkpoint)()) as divisions:
+        await trio.sleep(0.5)
+        await a.disconnect(C)
+        await trio.sleep(60)
+
+    assert divisions == [[A, B], NAMES]
+
+
+@pytest.mark.parametrize(
+    ("step", "error"), [(fail, OSError), (trio.sleep_forever, trio.TooSlowError)]
+)
+async def test_peers_take_over_from_a_node_that_keeps_failing(step, error, autojump_clock, network):
+    async def run_broken_node():
+        async with network.open_node(C) as c, open_barnacle(epmd(NAMES), c), following(c, step):
+            await trio.sleep(55)
+            assert of_a[-1] == of_b[-1] == NAMES
+            await trio.sleep(10)
+
+    async with network.open_node(A) as a, network.open_node(B) as b:
+        await a.connect(B)
+        async with following(a) as of_a, following(b) as of_b:
+            with pytest.RaisesGroup(error, flatten_subgroups=True):
+                await run_broken_node()
+            await trio.sleep(1)
+            assert of_a[-1] == of_b[-1] == [A, B]
+
+
 async def test_only_workers_omits_peers_that_do_not_serve_or_drain(
     autojump_clock, cluster, nursery
 ):
@@ -162,9 +210,22 @@ async def test_program_keeps_its_share_during_its_own_drain(tmp_path):
     assert result.out.splitlines()[-1] == with_all
 
 
+@pytest.mark.real_time
+async def test_program_that_gives_up_exits_with_its_error(tmp_path):
+    source = RECIPE.text.replace("current_time() + 60", "current_time() + 0.5")
+    source = source.replace('print("sharing:", names, flush=True)', "raise OSError('no database')")
+    (tmp_path / "limiter.py").write_text(source, encoding="utf-8")
+
+    async with run_python("limiter.py", cwd=tmp_path) as program:
+        result = await program.end(None)
+
+    assert result.code == 1
+    assert "OSError: no database" in result.err.rpartition("ExceptionGroup")[2]
+
+
 def recipe_for_asyncio():
     """Return the recipe with the changes that the page gives for asyncio."""
-    source = RECIPE.code()
+    source = RECIPE.code().replace("trio.current_time()", "time.monotonic()")
     for old, new in {
         "with trio.fail_after(": "async with asyncio.timeout(",
         "trio.sleep(1)": "asyncio.sleep(0)",
@@ -185,9 +246,9 @@ async def test_recipe_on_asyncio(caplog):
         if not caplog.records:
             await fail()
 
-    keep_following = load_recipe(recipe_for_asyncio(), divide_work)
+    follow_nodes = load_recipe(recipe_for_asyncio(), divide_work)
     async with open_memory_nodes(*NAMES) as (a, _, _), asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(keep_following(a))
+        task = tasks.create_task(follow_nodes(a))
         assert [await divisions.get(), await divisions.get()] == [[], []]
         for peer, names in [(B, [A, B]), (C, NAMES)]:
             await a.connect(peer)
@@ -198,3 +259,12 @@ async def test_recipe_on_asyncio(caplog):
 
     assert divisions.empty()
     assert caplog.messages == ["cannot divide the work, trying again"]
+
+
+@in_loop
+async def test_recipe_gives_up_on_asyncio():
+    source = recipe_for_asyncio().replace("monotonic() + 60", "monotonic()")
+    follow_nodes = load_recipe(source, lambda _names: fail())
+    with pytest.RaisesGroup(OSError, flatten_subgroups=True):
+        async with open_memory_nodes(A) as (a,), asyncio.TaskGroup() as tasks:
+            tasks.create_task(follow_nodes(a))
