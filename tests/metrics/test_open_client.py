@@ -55,8 +55,14 @@ def telemetry(client):
 
 
 @pytest.fixture
-def exported_calls(telemetry):
-    return lambda: telemetry.value("barnacle.function.calls", {"function": "work", "outcome": "ok"})
+def exported_calls(telemetry, caplog):
+    def export():
+        calls = telemetry.value("barnacle.function.calls", {"function": "work", "outcome": "ok"})
+        # The SDK only logs the exception of a callback, and exports the other instruments.
+        assert not [record for record in caplog.records if record.exc_info]
+        return calls
+
+    return export
 
 
 def test_each_export_measures_once(client, exported_calls, requests):
