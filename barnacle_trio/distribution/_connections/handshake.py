@@ -83,7 +83,7 @@ class HandshakeResult(NamedTuple):
 
 
 class HandshakeNok(ConnectError):
-    """The peer is dialling us. The caller should wait briefly for that connection, then retry."""
+    """The peer may be dialling us. The caller should wait briefly for that, and then retry."""
 
 
 class ReflectedChallenge(HandshakeRefused):
