@@ -1,5 +1,6 @@
 """Ctrl-C at random moments, for busy workers and callers in real processes."""
 
+import re
 import signal
 import sys
 from collections import Counter
@@ -23,6 +24,12 @@ PROGRAMS = (
 )
 MAX_BUSY_SECONDS = 0.3
 PROBLEMS = ("hangs", "internal errors of Trio", "other errors or output")
+NEVER_AWAITED = re.compile(
+    r"^.*: RuntimeWarning: coroutine '.*' was never awaited\n"
+    r"(?:  .*\n)?"
+    r"RuntimeWarning: Enable tracemalloc .*\n",
+    re.MULTILINE,
+)
 
 
 async def interrupts(seed=0, *, count=300, only=""):
@@ -57,7 +64,7 @@ async def interrupt(role, loop, delay):
                 for function in busy_program.USED:
                     nursery.start_soon(use_until_lost, peer, function)
             await trio.sleep(delay)
-            outcome = await end(program)
+            outcome = await end(program, loop)
         nursery.cancel_scope.cancel()
     return outcome
 
@@ -67,7 +74,7 @@ async def use_until_lost(node, function):
         await busy_program.keep_using(node, function)
 
 
-async def end(program):
+async def end(program, loop):
     try:
         result = await program.end(signal.SIGINT, WAIT_TIMEOUT)
     except trio.TooSlowError:
@@ -75,6 +82,12 @@ async def end(program):
 
     if "TrioInternalError" in result.err:
         return "internal errors of Trio", result.err
-    if result.err or result.out.split() != ["ready", "interrupted"]:
+
+    errors = result.err
+    if loop == "trio":
+        # Trio raises the interrupt at any instruction of a task, even between the creation of a
+        # coroutine and its `await`. So one interrupt can drop one coroutine, in any program.
+        errors = NEVER_AWAITED.sub("", errors, count=1)
+    if errors or result.out.split() != ["ready", "interrupted"]:
         return "other errors or output", result.out + result.err
     return None, ""

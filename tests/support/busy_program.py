@@ -5,8 +5,10 @@ and if it is a caller, has used each function.
 """
 
 import asyncio
+import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from itertools import cycle
@@ -125,7 +127,17 @@ def call_blocking(peer):
                     assert len(list(results)) == COUNT
 
 
+def repeat_discarded_interrupt(unraisable):
+    """Send Ctrl-C again, as a user would, if Python discarded it inside a finalizer."""
+    if unraisable.exc_type is KeyboardInterrupt:
+        # Without the delay, it would be raised in this hook, and be discarded again.
+        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+    else:
+        sys.__unraisablehook__(unraisable)
+
+
 def main(role, loop, name, peer):
+    sys.unraisablehook = repeat_discarded_interrupt
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
     try:
         if loop == "trio":
