@@ -208,7 +208,8 @@ class Client:
 
         Raises:
           TimeoutError: there was no reply within ``timeout`` seconds. A later reply is dropped.
-          ClusterUnreachable: ``dest`` is a `GlobalName`, and no node could be connected.
+          ClusterUnreachable: ``dest`` is a `GlobalName`, and no node was connected for
+            ``connect_timeout`` seconds.
           Exception: whatever `Node.call` raises.
         """
         return self._run_with_timeout(
