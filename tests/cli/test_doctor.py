@@ -165,7 +165,7 @@ async def test_node_is_named_after_another_address(monkeypatch):
         step, _found, advice = await expect_failure("bob@127.0.0.3")
     assert step == "port mapper"
     assert "its name may have another address of that host" in advice
-    assert "barnacle epmd --address IP" in advice
+    assert "stop that host's nodes first, then restart it as `barnacle epmd --address IP`" in advice
 
 
 async def test_port_mapper_checks(monkeypatch, nursery):

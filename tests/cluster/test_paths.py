@@ -47,4 +47,5 @@ async def test_unreachable_epmd_is_diagnosed(caplog, port):
             lambda: "hidden@127.0.0.9 is running, but other nodes cannot find it" in caplog.text
         )
     assert "found@127.0.0.1 is running" not in caplog.text
-    assert "barnacle epmd --address IP" in caplog.text
+    advice = "stop this machine's nodes first, then restart it as `barnacle epmd --address IP`"
+    assert advice in caplog.text
