@@ -4,6 +4,7 @@ import math
 import os
 import threading
 import traceback
+from concurrent import futures
 from contextlib import contextmanager
 
 import pytest
@@ -202,6 +203,21 @@ async def test_export_does_not_wait_for_other_nodes(requests):
         telemetry.observe(node)
         assert await trio.to_thread.run_sync(telemetry.failed_dials) == 1
     assert requests == []
+
+
+async def test_export_waits_for_an_idle_node_to_measure(monkeypatch):
+    monkeypatch.setattr(node_metrics, "READ_TIMEOUT", WAIT_TIMEOUT)
+    telemetry = Telemetry()
+    async with open_node() as node:
+        telemetry.observe(node)
+        node._runtime.metrics._is_current.clear()  # As after five minutes without an export.
+        await fail_to_dial(node)
+
+        with futures.ThreadPoolExecutor() as exporter:
+            export = exporter.submit(telemetry.failed_dials)
+            # Block the event loop, so that an export that does not wait gets the old value.
+            futures.wait([export], timeout=0.2)
+            assert await trio.to_thread.run_sync(export.result) == 1
 
 
 async def test_requested_measurement_is_refreshed_until_the_node_closes(monkeypatch):
