@@ -1,5 +1,6 @@
 """Tests of members that rejoin after an isolation, and of the peers that connected meanwhile."""
 
+import math
 from contextlib import suppress
 
 import pytest
@@ -130,6 +131,31 @@ async def test_node_that_returns_during_the_ping_causes_no_isolation(partition, 
         await connect(member, partition.beam)
         await wait_until_merged([member], [partition.beam, partition.unreachable])
         assert "apart" not in [event.event for event in member.status().events]
+
+
+@pytest.mark.parametrize("partition", ["beam"], indirect=True)
+async def test_dead_node_causes_no_isolation(partition, monkeypatch):
+    # The member dials the node from the start, but must not ask for a ping while the node is alive.
+    monkeypatch.setattr(partitions, "UNREACHABLE_TIMEOUT", math.inf)
+    async with partition.open_member("x") as member:
+        guard = partition_guard(member)
+        call = guard._call
+        replies = []
+
+        async def call_and_record(*arguments):
+            reply = await call(*arguments)
+            replies.append(reply)
+            return reply
+
+        monkeypatch.setattr(guard, "_call", call_and_record)
+        await connect(member, partition.beam)
+        await until(lambda: partition.unreachable.name in guard._dialling)
+        await partition.unreachable.kill()
+        monkeypatch.setattr(partitions, "UNREACHABLE_TIMEOUT", 0)
+
+        # A second failed ping shows that the member has finished handling the first.
+        await until(lambda: replies.count(Atom("pang")) >= 2 or guard.is_isolated)
+        assert not guard.is_isolated
 
 
 @pytest.mark.parametrize("partition", ["python", "beam"], indirect=True)
