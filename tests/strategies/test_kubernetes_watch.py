@@ -177,6 +177,19 @@ async def test_short_silent_watches_cause_relist(autojump_clock, kube, seconds, 
         assert (await served.ask()).nodes == NAMES
 
 
+async def test_list_after_silent_watches_wakes_barnacle(autojump_clock, kube):
+    kube.always["watch"] = sends(head(200, CHUNKED), then=partial(trio.sleep, 50))
+    transport = FakeTransport(reachable=NAMES)
+    strategy = kube.strategy(basename="my_app")
+    async with open_world(strategy=strategy, transport=transport, poll_interval=3600) as world:
+        await world.barnacle.wait_for_nodes(1)
+        populate(kube, *PODS)
+
+        # Only the list finds the new pods, and the barnacle's next poll is much later.
+        with trio.fail_after(2 * watch.WATCH_IDLE_TIMEOUT):
+            await world.barnacle.wait_for_nodes(3)
+
+
 async def end_watches_like_a_proxy(kube):
     """Close each connection before the server sends its first bookmark."""
     while True:
