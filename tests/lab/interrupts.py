@@ -23,11 +23,30 @@ PROGRAMS = (
     "caller,blocking",
 )
 MAX_BUSY_SECONDS = 0.3
-PROBLEMS = ("hangs", "internal errors of Trio", "other errors or output")
+RARE_OUTPUT = "rare output"
+RETURNING_OUTPUT = "rare output that returned"
+PROBLEMS = ("hangs", "internal errors of Trio", RETURNING_OUTPUT, "other errors or output")
+
+TRACEBACK = r"Traceback \(most recent call last\):\n(?:  .*\n)+"
+# The interrupt arrived between the creation of a coroutine and its `await`.
 NEVER_AWAITED = re.compile(
     r"^.*: RuntimeWarning: coroutine '.*' was never awaited\n"
     r"(?:  .*\n)?"
     r"RuntimeWarning: Enable tracemalloc .*\n",
+    re.MULTILINE,
+)
+# The interrupt arrived in Trio's `firstiter` hook, so Trio did not close that generator in time.
+ABANDONED_GENERATOR = re.compile(
+    r"^Exception ignored .*<async_generator object .*\n"
+    rf"{TRACEBACK}"
+    r"trio\.RunFinishedError: .*\n",
+    re.MULTILINE,
+)
+# The worker of a nested call stopped before the function that was waiting for the call.
+FAILED_NESTED_CALL = re.compile(
+    r"^\[remote:nests\] a call failed\n"
+    rf"{TRACEBACK}"
+    r"barnacle_trio\.ProcessDown: the worker at \S+ is down: shutdown\n",
     re.MULTILINE,
 )
 
@@ -38,7 +57,15 @@ async def interrupts(seed=0, *, count=300, only=""):
     problems = Counter()
     for program in islice(cycle([only] if only else PROGRAMS), count):
         delay = trial.rng.uniform(0, MAX_BUSY_SECONDS)
-        problem, output = await interrupt(*program.split(","), delay)
+        role, loop = program.split(",")
+        problem, output = await interrupt(role, loop, delay)
+        if problem == RARE_OUTPUT:
+            # A bug, such as a forgotten `await`, can print the same, but it does so every time.
+            trial.history += f"--- {program} after {delay:.3f} s: {problem}\n{output}\n"
+            problem, output = await interrupt(role, loop, delay)
+            if problem == RARE_OUTPUT:
+                problem = RETURNING_OUTPUT
+
         if problem is not None:
             problems[problem] += 1
             trial.history += f"--- {program} after {delay:.3f} s: {problem}\n{output}\n"
@@ -83,11 +110,17 @@ async def end(program, loop):
     if "TrioInternalError" in result.err:
         return "internal errors of Trio", result.err
 
-    errors = result.err
-    if loop == "trio":
-        # Trio raises the interrupt at any instruction of a task, even between the creation of a
-        # coroutine and its `await`. So one interrupt can drop one coroutine, in any program.
-        errors = NEVER_AWAITED.sub("", errors, count=1)
-    if errors or result.out.split() != ["ready", "interrupted"]:
+    if without_rare_output(result.err, loop) or result.out.split() != ["ready", "interrupted"]:
         return "other errors or output", result.out + result.err
+    if result.err:
+        return RARE_OUTPUT, result.err
     return None, ""
+
+
+def without_rare_output(errors, loop):
+    """Remove the output that a correct program prints after an interrupt at an unlucky moment."""
+    if loop == "trio":
+        # Only Trio raises the interrupt at any instruction of a task, and it does so once.
+        errors = NEVER_AWAITED.sub("", errors, count=1)
+        errors = ABANDONED_GENERATOR.sub("", errors, count=1)
+    return FAILED_NESTED_CALL.sub("", errors)
