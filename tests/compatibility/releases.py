@@ -12,6 +12,7 @@ import pytest
 from tests.support.platforms import needs_linux
 from tests.support.process import ROOT
 from tests.support.programs import NO_SKIPS
+from tests.support.scale import LONG
 
 RELEASES = (
     "09989e0", "de5dc20", "0cf1f86", "97dacd4", "c7e70e4e", "37fd152b", "c9582fbc", "95299658",
@@ -23,6 +24,21 @@ RELEASES = (
 
 TODAY = "today"
 """Stands for the working tree wherever a release is expected."""
+
+JOB_CODE = ("barnacle_trio/_jobs", "barnacle_trio/_streams", "examples/elixir/python.ex")
+"""The code that decides how a release's workers and callers behave under load."""
+
+
+def without_repeats(releases, key):
+    """Return the newest release for each value of `key`; in a long run, all releases."""
+    if LONG or MISSING_HISTORY:
+        return list(releases)
+    return list({key(release): release for release in releases}.values())
+
+
+def job_code_of(release):
+    """Return git's hashes of a release's `JOB_CODE`."""
+    return _git("ls-tree", release, *JOB_CODE).stdout
 
 
 def cluster_versions(releases):
@@ -36,10 +52,12 @@ def cluster_versions(releases):
 def worker_and_caller_versions(releases):
     """Return test parameters: the versions of the workers, and those of the competing callers.
 
-    Each release is a worker and a caller beside `TODAY`. The last two cases have a whole cluster.
+    Each released version of `JOB_CODE` is a worker and a caller beside `TODAY`. The last two cases
+    have a whole cluster.
     """
     cluster = cluster_versions(releases)
-    cases = [((worker,), (release, TODAY)) for release in releases for worker in (release, TODAY)]
+    distinct = without_repeats(releases, job_code_of)
+    cases = [((worker,), (release, TODAY)) for release in distinct for worker in (release, TODAY)]
     return [*cases, ((TODAY,), cluster), (cluster, cluster)]
 
 

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY
+from tests.compatibility.releases import MARKS, RELEASES, TODAY, job_code_of, without_repeats
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -125,16 +125,15 @@ async def main(name, cookie, *workers):
 trio.run(main, *sys.argv[1:])
 """
 
-CLUSTERS = [
-    cluster
-    for release in WITH_BATCHES
-    for cluster in (
-        (release, [TODAY]),
-        (TODAY, [release]),
-        (release, [release, TODAY]),
-        (TODAY, [release, TODAY]),
-    )
+ONE_WORKER = [
+    cluster for release in WITH_BATCHES for cluster in ((release, [TODAY]), (TODAY, [release]))
 ]
+MIXED_WORKERS = [
+    (caller, [release, TODAY])
+    for release in without_repeats(WITH_BATCHES, job_code_of)
+    for caller in (release, TODAY)
+]
+CLUSTERS = [*ONE_WORKER, *MIXED_WORKERS]
 
 
 @pytest.mark.parametrize(("caller_version", "worker_versions"), CLUSTERS, ids=str)
