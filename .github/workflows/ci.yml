@@ -5,6 +5,11 @@ on:
     branches: [main]
   pull_request:
   workflow_call: # for weekly.yml
+    inputs:
+      weekly:
+        description: Also run the repetitions that take too long for every change
+        type: boolean
+        default: false
 
 permissions:
   contents: read
@@ -95,7 +100,7 @@ jobs:
   full:
     name: Lint, fuzzing, wheels and all tests
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: ${{ inputs.weekly && 180 || 120 }}
     container:
       image: debian:bookworm
       # The tests create network and mount namespaces, use IPv6, and leave orphans to be reaped.
@@ -115,4 +120,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ inputs.weekly && '--weekly' || '' }}
