@@ -25,7 +25,12 @@ RELEASES = (
 TODAY = "today"
 """Stands for the working tree wherever a release is expected."""
 
-JOB_CODE = ("barnacle_trio/_jobs", "barnacle_trio/_streams", "examples/elixir/python.ex")
+JOB_CODE = (
+    "barnacle_trio/_jobs",
+    "barnacle_trio/_remote",
+    "barnacle_trio/_streams",
+    "examples/elixir/python.ex",
+)
 """The code that decides how a release's workers and callers behave under load."""
 
 
