@@ -1,12 +1,11 @@
 """Tests of members that rejoin after an isolation, and of the peers that connected meanwhile."""
 
-import math
 from contextlib import suppress
 
 import pytest
 import trio
 
-from barnacle_trio import Atom, ConnectError, epmd, open_barnacle, open_node
+from barnacle_trio import Atom, ConnectError, NodeName, epmd, open_barnacle, open_node
 from barnacle_trio._global import merging, partitions
 from barnacle_trio._transport import PeerUp
 from barnacle_trio.distribution._protocol.frames import UNFRAGMENTED_FLAGS, Flag
@@ -135,8 +134,10 @@ async def test_node_that_returns_during_the_ping_causes_no_isolation(partition, 
 
 @pytest.mark.parametrize("partition", ["beam"], indirect=True)
 async def test_dead_node_causes_no_isolation(partition, monkeypatch):
-    # The member dials the node from the start, but must not ask for a ping while the node is alive.
-    monkeypatch.setattr(partitions, "UNREACHABLE_TIMEOUT", math.inf)
+    monkeypatch.setattr(partitions, "UNREACHABLE_TIMEOUT", 0)
+    # A live node would report its refused connection, which isolates the member in another way.
+    await partition.unreachable.kill()
+
     async with partition.open_member("x") as member:
         guard = partition_guard(member)
         call = guard._call
@@ -149,9 +150,7 @@ async def test_dead_node_causes_no_isolation(partition, monkeypatch):
 
         monkeypatch.setattr(guard, "_call", call_and_record)
         await connect(member, partition.beam)
-        await until(lambda: partition.unreachable.name in guard._dialling)
-        await partition.unreachable.kill()
-        monkeypatch.setattr(partitions, "UNREACHABLE_TIMEOUT", 0)
+        guard.dial(NodeName(partition.unreachable.name))
 
         # A second failed ping shows that the member has finished handling the first.
         await until(lambda: replies.count(Atom("pang")) >= 2 or guard.is_isolated)
