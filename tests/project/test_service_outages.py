@@ -103,8 +103,8 @@ def replace_once(file, old, new):
         pytest.param(SHOP, "examples/shop/queue.py", "Your work goes here", id="shop, work"),
         pytest.param(SHOP, "examples/shop/orders.py", "fetchall", id="shop, storage"),
         pytest.param(NOMAD, NOMAD, "sleep_forever", id="nomad"),
-        pytest.param("sensor.py", "peer.py", "stored", id="running.md, peer"),
-        pytest.param("listener.py", "listener.py", "if isinstance", id="running.md, listener"),
+        pytest.param("sensor.py", "peer.py", "stored", id="shutdown.md, peer"),
+        pytest.param("listener.py", "listener.py", "if isinstance", id="shutdown.md, listener"),
     ],
 )
 async def test_service_outlasts_fake_database_outage(command, file, fragment, options, tmp_path):

@@ -20,7 +20,7 @@ DRAIN_EXAMPLE = (ROOT / "examples/drain.py").read_text(encoding="utf-8")
 @pytest.mark.parametrize(
     ("source", "called"),
     [
-        pytest.param(block_with("python", "def send_readings").text, "store", id="running.md"),
+        pytest.param(block_with("python", "def send_readings").text, "store", id="shutdown.md"),
         pytest.param(DRAIN_EXAMPLE, "greet", id="drain.py"),
     ],
 )
