@@ -1,16 +1,20 @@
 """Run the FastAPI application of docs/guides/asyncio.md, with its worker."""
 
+import math
 import re
+import signal
 import sys
 
 import pytest
 import trio
 
+from barnacle_trio import open_node, remote
 from tests.blocking.programs import require_modules
 from tests.support.cli_lab import environ, serving
 from tests.support.page_client import ask
 from tests.support.pages import blocks
-from tests.support.process import run_program, until
+from tests.support.platforms import needs_posix
+from tests.support.process import run_program, send_signal, until
 
 pytestmark = pytest.mark.slow
 
@@ -78,4 +82,54 @@ async def test_full_node_survives_an_error_of_its_singleton(tmp_path, port):
         await web.line("sending")
         result = await web.end()
     assert result.err.count("the reports failed") == 1
+    assert "shutdown complete" in result.err
+
+
+ROUTE_THAT_CALLS_A_PEER = """
+from barnacle_trio import remote
+from fastapi import Request
+
+app = FastAPI(lifespan=lifespan)
+
+async def send_reports():
+    await asyncio.Event().wait()
+
+@remote
+async def confirm() -> str: ...
+
+@app.get("/")
+async def get(request: Request) -> str:
+    return await request.state.node.run(confirm.options(timeout=30))
+"""
+
+
+@pytest.mark.parametrize(
+    ("seconds", "options", "status"),
+    [(1, [], 200), (math.inf, ["--timeout-graceful-shutdown", 1], 500)],
+    ids=["finishes", "hangs"],
+)
+@needs_posix("uvicorn's graceful shutdown on SIGTERM")
+async def test_uvicorn_waits_for_a_request_before_the_drain(
+    seconds, options, status, tmp_path, port, nursery
+):
+    @remote
+    async def confirm() -> str:
+        send_signal(web.process, signal.SIGTERM)
+        await trio.sleep(seconds)
+        return "confirmed"
+
+    require_modules("fastapi", "uvicorn")
+    source = FULL_NODE_IMPORTS + programs("py")[1] + ROUTE_THAT_CALLS_A_PEER
+    (tmp_path / "web.py").write_text(source, encoding="utf-8")
+    command = (sys.executable, "-m", "uvicorn", "web:app", "--port", port, *options)
+
+    async with (
+        open_node("peer@127.0.0.1", cookie="my_cookie") as peer,
+        run_program(*command, cwd=tmp_path, env=environ(BARNACLE_COOKIE="my_cookie")) as web,
+    ):
+        await nursery.start(peer.serve, confirm)
+        await web.wait(lambda: "Uvicorn running" in web.err)
+        assert (await ask(port)).status == status
+        result = await web.end(None)
+
     assert "shutdown complete" in result.err

@@ -41,6 +41,13 @@ class Block:
             text = text.replace(number, str(free_port()))
         return "\n" * (self.line - 1) + text
 
+    def load(self, **replacements):
+        """Run the block's definitions, replace some of its globals, and return all of them."""
+        namespace = {}
+        exec(compile(self.code(), self.page, "exec"), namespace)  # noqa: S102 - the manual's code
+        namespace.update(replacements)
+        return namespace
+
 
 def blocks(language):
     return [
