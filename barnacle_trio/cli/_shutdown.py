@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 
 import trio
 
+from barnacle_trio._execution.process_pool import kill_remaining_processes
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._platform.processes import set_signal_handlers, set_signal_handlers_after_fork
 from barnacle_trio._remote.protocol import NAME_PREFIX, STREAM_JOB_PREFIX
@@ -84,7 +85,7 @@ class Shutdown:
             self._first_signal_at = now
             self.request()
         elif now - self._first_signal_at > REPEATED_SIGNAL_SECONDS:
-            os._exit(128 + number)
+            _exit_now(128 + number)
 
     def _enforce(self) -> None:
         self._requests.get()
@@ -106,7 +107,7 @@ class Shutdown:
             self._exit_delay,
             ", ".join(stuck) or "a thread or an exit handler of the program",
         )
-        os._exit(FAILED)
+        _exit_now(FAILED)
 
 
 def stop_handlers() -> Handlers:
@@ -136,8 +137,16 @@ def limiting_exit_after_error() -> Iterator[None]:
         raise
 
 
+def _exit_now(code: int) -> None:
+    try:
+        # A worker process that is inside a long call of C code would not notice the exit.
+        kill_remaining_processes()
+    finally:
+        os._exit(code)
+
+
 def _exit_after(seconds: float, code: int) -> None:
-    timer = threading.Timer(seconds, os._exit, [code])
+    timer = threading.Timer(seconds, _exit_now, [code])
     timer.daemon = True
     timer.start()
 

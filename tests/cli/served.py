@@ -1,6 +1,7 @@
 """Functions for the tests of `barnacle serve` and `barnacle call`."""
 
 import asyncio
+import ctypes
 import multiprocessing
 import os
 import re
@@ -138,6 +139,14 @@ def terminate_child() -> int | None:
 def hold_interpreter_lock(path: str) -> None:
     _wait_for_file(path)
     re.match("(a+)+$", "a" * 99 + "b")
+
+
+@remote(in_process=True)
+def hold_interpreter_lock_in_process(_path: str) -> None:
+    """Sleep in C code, so that no other thread of this process can run."""
+    sleep = ctypes.PyDLL(None).sleep
+    print(f"waiting in {os.getpid()}", flush=True)
+    sleep(120)
 
 
 @remote

@@ -7,6 +7,7 @@ import queue
 import re
 import signal
 import sys
+from contextlib import AsyncExitStack
 from textwrap import dedent
 
 import psutil
@@ -460,21 +461,22 @@ async def test_control_characters_stay_text(write_modules, tmp_path):
     assert result.err.endswith("cannot parse \\x1b[32m\n  FORGED\n")
 
 
+REPORT_IMPORTS = """
+    import sys
+    from barnacle_trio._node import watchdog
+
+    def report(event, arguments):
+        if event == "import" and watchdog._monitors:
+            print(arguments[0], file=sys.stderr)
+
+    sys.addaudithook(report)
+    @remote
+    def nothing(): ...
+"""
+
+
 async def test_nothing_is_imported_while_the_node_is_open(write_modules, tmp_path):
-    write_modules(
-        app="""
-        import sys
-        from barnacle_trio._node import watchdog
-
-        def report(event, arguments):
-            if event == "import" and watchdog._monitors:
-                print(arguments[0], file=sys.stderr)
-
-        sys.addaudithook(report)
-        @remote
-        def nothing(): ...
-        """
-    )
+    write_modules(app=REPORT_IMPORTS)
     async with serving("app", "--page", "127.0.0.1:0", cwd=tmp_path) as worker:
         log = (await worker.end()).err
     assert not log, log
@@ -618,16 +620,78 @@ async def test_exits_although_a_function_holds_the_interpreter_lock(caller, gate
     assert "in hold_interpreter_lock" in result.err
 
 
+async def end_with_second_signal(worker):
+    send_signal(worker.process, STOP_SIGNAL)
+    await worker.line("leaving")
+    await trio.sleep(REPEATED_SIGNAL_SECONDS)
+    return await worker.end(signal.SIGINT)
+
+
 @pytest.mark.parametrize("loop", LOOPS)
 async def test_second_signal_ends_the_process(caller, gate, loop):
     async with (
         serving(MODULE, "--loop", loop, "--grace", 600) as worker,
         call_in_flight(caller, worker, served.wait_in_thread, gate),
     ):
-        send_signal(worker.process, STOP_SIGNAL)
-        await worker.line("leaving")
-        await trio.sleep(REPEATED_SIGNAL_SECONDS)
-        assert (await worker.end(signal.SIGINT)).code == 130
+        assert (await end_with_second_signal(worker)).code == 130
+
+
+@pytest.mark.slow
+@needs_posix("the C function sleep")
+async def test_second_signal_kills_a_process_in_c_code(caller, gate):
+    async with (
+        serving(MODULE, "--grace", 600) as worker,
+        call_in_flight(caller, worker, served.hold_interpreter_lock_in_process, gate),
+    ):
+        assert (await end_with_second_signal(worker)).code == 130
+        await until_gone(worker.busy_pid)
+
+
+@pytest.mark.slow
+@needs_posix("the C function sleep")
+@pytest.mark.parametrize("functions", [["block_loop"], ["fill_stderr", "block_loop"]], ids="+".join)
+async def test_forced_exit_kills_a_process_in_c_code(caller, gate, functions):
+    async with serving(MODULE, "--grace", 0.1) as worker, AsyncExitStack() as calls:
+        pids = []
+        for name in ["hold_interpreter_lock_in_process", *functions]:
+            function = getattr(served, name)
+            await calls.enter_async_context(call_in_flight(caller, worker, function, gate))
+            pids.append(worker.busy_pid)
+
+        assert (await worker.end()).code == 1
+        await until_gone(*pids)
+
+
+async def test_forced_exit_survives_an_error_while_it_kills():
+    source = """
+        from barnacle_trio.cli import _shutdown
+        _shutdown.kill_remaining_processes = lambda: 1 / 0
+        _shutdown._exit_now(130)
+    """
+    async with run_program(sys.executable, "-c", dedent(source)) as program:
+        assert (await program.end(None)).code == 130
+
+
+WAIT_FOREVER = """
+    import trio
+
+    @remote
+    async def wait_forever():
+        print("sleeping", flush=True)
+        await trio.sleep_forever()
+"""
+
+
+async def test_second_signal_imports_nothing(write_modules, tmp_path):
+    """An import could wait for a lock that a stuck thread holds."""
+    write_modules(app=REPORT_IMPORTS + WAIT_FOREVER)
+    async with (
+        serving("app", "--grace", 600, cwd=tmp_path) as worker,
+        running("call", "wait_forever", "--node", worker.name),
+    ):
+        await worker.line("sleeping")
+        result = await end_with_second_signal(worker)
+    assert (result.code, result.err) == (130, "")
 
 
 @needs_posix("a process that signals itself")
