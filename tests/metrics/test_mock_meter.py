@@ -1,8 +1,9 @@
 """A user's test gives `observe` a mock meter, and calls the callbacks without real options."""
 
-from unittest.mock import MagicMock, Mock
+from unittest.mock import MagicMock, Mock, create_autospec
 
 import pytest
+from opentelemetry.metrics import CallbackOptions
 
 from barnacle_trio import metrics
 from barnacle_trio._node import metrics as node_metrics
@@ -12,7 +13,9 @@ from tests.metrics.test_otel import fail_to_dial, open_node
 from tests.support.process import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.parametrize(
-    "options", [None, Mock(), MagicMock()], ids=["None", "Mock", "MagicMock"]
+    "options",
+    [None, Mock(), MagicMock(), create_autospec(CallbackOptions, instance=True)],
+    ids=["None", "Mock", "MagicMock", "autospec"],
 )
 
 
