@@ -264,7 +264,10 @@ async def test_wildcard_never_frees_port(loopback, wildcard, server, monkeypatch
 
 
 async def test_port_in_use_gives_advice(server_port):
-    advice = rf"port {server_port} is in use.*`{LIST_LISTENERS}[^`]*`.*ERL_EPMD_PORT"
+    advice = (
+        rf"port {server_port} is in use.*`{LIST_LISTENERS}[^`]*`.*Stop all nodes on this host"
+        ".*If another program has the port.*ERL_EPMD_PORT.*all nodes of the cluster"
+    )
     with pytest.raises(OSError, match=advice):
         await serve_epmd(port=server_port)
 
