@@ -1,4 +1,4 @@
-"""Run the manual's code for a process group per session, while a device reconnects."""
+"""Follow the manual's advice on a process group per session, while a device reconnects."""
 
 from contextlib import suppress
 
@@ -6,13 +6,21 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, ConnectError, Node
-from tests.support.pages import block_with
 
-RECIPE = block_with("py", "def run_session")
-IMPORTS = {"trio": trio, "suppress": suppress, "Atom": Atom, "ConnectError": ConnectError}
 DEVICE = "device-7"
 
-run_session = RECIPE.load(**IMPORTS)["run_session"]
+
+async def run_session(node, device, forward):
+    """Follow "Names" in docs/guides/global.md, which describes this design but shows no code."""
+    async with node.open_mailbox() as mailbox:
+        for old in await node.group_members("sessions", device):
+            with suppress(ConnectError), trio.move_on_after(2):
+                await node.send(old, Atom("stop"))
+        mailbox.join_group("sessions", device)
+
+        while (command := await mailbox.receive()) != Atom("stop"):
+            with trio.fail_after(5):
+                await forward(command)
 
 
 async def hang(*_arguments):
