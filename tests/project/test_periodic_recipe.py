@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from barnacle_trio import epmd
+from barnacle_trio import Atom, epmd
 from tests.support.pages import block_with
 
 RECIPE = block_with("python", "def run_each_period")
@@ -90,7 +90,7 @@ async def test_each_period_runs_once_with_two_owners(autojump_clock, service, ne
 
     await trio.sleep_until(1.5 * PERIOD)
     for name, node in service.nodes.items():
-        assert (await node.whereis_name("reports")).node.name == name
+        assert (await node.whereis_name(Atom("reports"))).node.name == name
 
     network.heal(A, B)
     await trio.sleep_until(3 * PERIOD - 1)

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from barnacle_trio import Atom, ConnectError, Node
+from barnacle_trio import Atom, ConnectError, Node, PeerUnreachable
 
 DEVICE = "device-7"
 
@@ -73,15 +73,20 @@ async def test_session_with_a_dead_connection_leaves(autojump_clock, a, b, nurse
     assert new == [2]
 
 
-async def test_new_session_joins_although_a_fake_send_hangs(
-    autojump_clock, a, b, nursery, monkeypatch
+async def fail_to_connect(_node, pid, _message):
+    raise PeerUnreachable(f"{pid.node.name} refused the connection")
+
+
+@pytest.mark.parametrize("send", [hang, fail_to_connect])
+async def test_new_session_joins_although_a_fake_send_fails(
+    send, autojump_clock, a, b, nursery, monkeypatch
 ):
     await a.connect(b.name)
     await connect_device(nursery, a)
 
-    # A send waits when a frozen peer's queue is full, but in-memory connections have no limit.
+    # A real send waits or fails if a frozen peer's queue is full. In memory, it never fills up.
     with monkeypatch.context() as patch:
-        patch.setattr(Node, "send", hang)
+        patch.setattr(Node, "send", send)
         await connect_device(nursery, b)
 
     assert len(await b.group_members("sessions", DEVICE)) == 2
