@@ -7,6 +7,7 @@ import gc
 import itertools
 import math
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
@@ -35,6 +36,7 @@ from barnacle_trio.etf import EncodeError
 from barnacle_trio.metrics import prometheus_text
 from tests.remote.clients import in_each_client, worker  # noqa: F401 - a fixture
 from tests.remote.shop import ORDER, Order, OutOfStock, discount, read, split, tokens
+from tests.support.lifetimes import tracking_resources
 
 pytestmark = pytest.mark.real_time
 
@@ -257,6 +259,23 @@ async def test_cancelling_the_caller_cancels_the_function(client):
             lambda: call(client, method, hanging.functions, method),  # noqa: B023
         )
         await client.until(lambda: hanging.ended == hanging.started)
+
+
+@pytest.mark.parametrize("method", METHODS)
+@in_each_client
+async def test_cancelled_function_frees_its_variables(client, method):
+    async def hold(argument: None) -> None:
+        _resource = resources.create()
+        await anyio.sleep_forever()
+
+    client.serve(*(functions := for_each_method(hold)))
+    with tracking_resources() as resources:
+        await client.cancel_when(
+            lambda: resources.alive, lambda: call(client, method, functions, None)
+        )
+        deadline = time.monotonic() + max(TIMEOUTS)
+        await client.until(lambda: not resources.alive or time.monotonic() > deadline)
+        assert resources.alive == 0
 
 
 @in_each_client
