@@ -105,6 +105,28 @@ async def test_discover_requires_name(monkeypatch):
     assert (await barnacle("discover")).err == printed.err
 
 
+@pytest.mark.parametrize("name", ["shop@127.0.0.9", '"shop@127.0.0.9"'])
+async def test_discover_takes_the_name_from_the_environment(name, monkeypatch):
+    monkeypatch.setenv("BARNACLE_NAME", name)
+    monkeypatch.setenv("ERL_FLAGS", "-args_file missing")  # Only a node needs the flags.
+    assert "shop@127.0.0.1\n" in await output("discover", "dns:localhost")
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [("shop@$(POD_IP)", "not expanded"), ("shop@", "BARNACLE_NAME: "), ('""', "set BARNACLE_NAME")],
+)
+async def test_discover_reports_an_invalid_name_variable(name, message, monkeypatch):
+    monkeypatch.setenv("BARNACLE_NAME", name)
+    assert_fails(await barnacle("discover", "dns:localhost"), 2, message)
+
+
+async def test_discover_ignores_the_name_variable_unless_needed(monkeypatch):
+    monkeypatch.setenv("BARNACLE_NAME", "shop@$(POD_IP)")
+    assert "web@127.0.0.1\n" in await output("discover", "dns:web@localhost")
+    assert "web@127.0.0.1\n" in await output("discover", "dns:localhost", "--name", "web@h.test")
+
+
 async def test_discover_reports_invalid_names(capfd):
     strategy = ScriptedStrategy(["a@h", "junk"])
     assert await print_discovered_nodes(strategy, NodeName("b@h"), timeout=5, as_json=False) == 0
