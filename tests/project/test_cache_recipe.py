@@ -148,6 +148,32 @@ async def test_failed_read_is_not_cached(autojump_clock, open_caches, database):
         assert await a.get("user:2") == "new"
 
 
+@pytest.mark.parametrize("key", [7, ("eu", 7), b"user:1"], ids=repr)
+async def test_key_of_another_type_fails_only_its_caller(
+    key, autojump_clock, open_caches, database
+):
+    database.rows[key] = "old"
+    async with open_caches() as (a, b):
+        with pytest.raises(AttributeError, match="encode"):
+            await a.set(key, "new")
+        assert database.rows[key] == "old"
+
+        with pytest.raises(AttributeError, match="encode"):
+            await b.get(key)
+
+
+@pytest.mark.parametrize("message", [7, [1, 2], {"id": 7}, b"\xff"], ids=repr)
+async def test_unexpected_message_ends_no_node(message, autojump_clock, open_caches):
+    async with open_caches() as (a, b):
+        await a.pubsub.broadcast("changed", message)
+        await trio.sleep(0.01)
+        assert await b.get(KEY) == "old"
+
+        await a.set(KEY, "new")
+        await trio.sleep(0.01)
+        assert await b.get(KEY) == "new"
+
+
 @in_loop
 async def test_recipe_on_asyncio():
     cache_class = RECIPE.load(rows={KEY: "old"}, MAX_AGE=math.inf)["Cache"]

@@ -121,6 +121,25 @@ async def test_bad_run_does_not_stop_the_later_ones(job, autojump_clock, service
     assert "[reports] crashed" in caplog.text
 
 
+async def test_slow_run_fails_with_an_error_that_says_so(autojump_clock, service, caplog):
+    with trio.move_on_after(1.5 * PERIOD):
+        await service.run(A, partial(trio.sleep, PERIOD + 1))
+
+    assert f"took longer than PERIOD ({PERIOD} s)" in caplog.text
+
+
+async def test_timeout_inside_a_run_is_not_blamed_on_the_period(autojump_clock, service, caplog):
+    async def time_out():
+        with trio.fail_after(1):
+            await trio.sleep_forever()
+
+    with trio.move_on_after(PERIOD / 2):
+        await service.run(A, time_out)
+
+    assert "TooSlowError" in caplog.text
+    assert "took longer" not in caplog.text
+
+
 async def test_late_run_does_not_skip_the_next_period(autojump_clock, service):
     await trio.sleep_until(2 * PERIOD - 20)
     with trio.move_on_after(60):
