@@ -79,7 +79,7 @@ class PostgresServer:
                 "max_wal_senders = 0\nautovacuum = off\n"
             )
         (self._data / "pg_hba.conf").write_text(
-            f"local all all trust\nhost all all {HOST}/32 scram-sha-256\n"
+            "local all all trust\nhost all all samenet scram-sha-256\n"
         )
 
     def dsn(self, **overrides):
@@ -102,17 +102,25 @@ class PostgresServer:
             await self.kill()
             await self.start(*settings)
 
-    async def start(self, *settings):
+    async def start(self, *settings, host=None):
+        """Start the server, optionally on a `tests.lab.network.Host`."""
         assert self._process is None
         options = [argument for setting in settings for argument in ("-c", setting)]
+        command = [find_program("postgres"), "-D", str(self._data), *options]
+        user = NOBODY
+        if host is not None:  # Only root can enter the host, so the user changes afterwards.
+            as_nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
+            command = host.command(*as_nobody, *command, "-h", host.address)
+            user = {}
+
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(  # noqa: ASYNC220 - spawning is fast
-                [find_program("postgres"), "-D", str(self._data), *options],
+                command,
                 cwd=self.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                **NOBODY,
+                **user,
             )
 
         def is_ready():

@@ -1,0 +1,47 @@
+"""A cache of rows on each instance, which PubSub invalidates. Do not use it from a thread."""
+
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
+
+from cachetools import TTLCache
+
+from barnacle_trio import PubSub
+from .settings import MAX_AGE
+
+TOPIC = "changed"
+T = TypeVar("T")
+
+
+class Cache:
+    def __init__(self, pubsub: PubSub) -> None:
+        self.pubsub = pubsub
+        self.entries: TTLCache[bytes, dict[str, Any]] = TTLCache(maxsize=10_000, ttl=MAX_AGE)
+
+    async def get(self, table: str, key: str | int, read: Callable[[], Awaitable[T]]) -> T:
+        # Add the entry before the read, so that a change during the read removes it.
+        entry: dict[str, T] = self.entries.setdefault(encode(table, key), {})
+        if "value" not in entry:
+            entry["value"] = await read()
+        return entry["value"]
+
+    @asynccontextmanager
+    async def changing(self, table: str, key: str | int) -> AsyncIterator[None]:
+        """Remove a row from all caches after the block. The block must contain the commit."""
+        encoded = encode(table, key)
+        try:
+            yield
+        finally:  # Even a transaction that raised an exception may have committed.
+            self.entries.pop(encoded, None)
+            await self.pubsub.broadcast(TOPIC, encoded)  # noqa: ASYNC102 - asyncio cancels once
+
+    async def follow(self, messages: AsyncIterable[object]) -> None:
+        async for message in messages:
+            if isinstance(message, bytes):
+                self.entries.pop(message, None)
+            else:  # For example, `MissedMessages`.
+                self.entries.clear()
+
+
+def encode(table: str, key: str | int) -> bytes:
+    return f"{table}/{key}".encode()  # Unlike a str, bytes arrive as they were sent.

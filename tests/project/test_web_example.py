@@ -1,0 +1,331 @@
+"""Apply faults to examples/web, in real processes and with a real PostgreSQL server.
+
+Starting a cluster is expensive, so each of the first three tests applies several faults in turn.
+"""
+
+import itertools
+import os
+import re
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+import trio
+
+from tests.blocking.programs import require_modules
+from tests.lab.network import open_lan
+from tests.support.cli_lab import environ
+from tests.support.platforms import is_root, needs_posix
+from tests.support.ports import free_port
+from tests.support.postgres_server import PASSWORD, find_program, postgres_cluster
+from tests.support.process import run_program, until
+from tests.support.programs import require_program, skip_unless_ci
+from tests.support.web_service import EXAMPLE, NAMES, PERIOD, copy_example, open_service
+
+pytestmark = [pytest.mark.slow, needs_posix("uvicorn's graceful shutdown on SIGTERM")]
+
+MAX_AGE = 2
+SHORT_FAILURE_TIMEOUT = "FAILURE_TIMEOUT = 4\n"
+NO_EXPIRY = "MAX_AGE = 1000\n"
+
+# The limits of the README.
+RESUME_TIMEOUT = PERIOD + 15
+UNAVAILABLE_TIMEOUT = 6
+
+# A write of the item "raise-web1" or "return-web1" ends this task on that instance.
+FAULTY_FOLLOW = """
+import os
+
+async def until_fault(messages):
+    name = os.environ["BARNACLE_NAME"].partition("@")[0]
+    async for message in messages:
+        if message == encode("prices", f"raise-{name}"):
+            raise RuntimeError("a bug")
+        if message == encode("prices", f"return-{name}"):
+            return
+        yield message
+
+Cache.follow = lambda self, messages, follow=Cache.follow: follow(self, until_fault(messages))
+"""
+
+
+@pytest.fixture(autouse=True)
+def _require_packages():
+    require_modules("fastapi", "uvicorn")
+
+
+async def test_bad_requests_and_shutdowns_lose_no_request(tmp_path, mapper):
+    async with open_service(tmp_path, settings=NO_EXPIRY, cache=FAULTY_FOLLOW) as service:
+        await change_a_cached_price(service)
+        await send_bad_requests(service)
+        await restart_each_instance(service)
+        await end_a_background_task(service, "raise")
+        await end_a_background_task(service, "return")
+
+    assert service.statuses.keys() == {200, 204}
+
+
+async def test_kill_freeze_and_database_outage(tmp_path, mapper):
+    async with open_service(tmp_path, settings=NO_EXPIRY + SHORT_FAILURE_TIMEOUT) as service:
+        await kill_the_owner(service)
+        await freeze_the_owner(service)
+        await stop_the_database(service)
+
+    assert not any(PASSWORD in program.err for program in service.programs)
+
+
+@pytest.mark.needs_hosts
+async def test_cuts_and_frozen_database(tmp_path):
+    settings = f"MAX_AGE = {MAX_AGE}\n{SHORT_FAILURE_TIMEOUT}"
+    with open_lan([*NAMES, "database"]) as lan:
+        async with open_service(tmp_path, lan, settings) as service:
+            await cut_the_owner_from_the_database(service, lan)
+            await freeze_the_database(service)
+            await cut_the_instances_from_each_other(service, lan)
+
+
+async def check_job_resumes(service, instances):
+    await service.next_to_log("the prices add up", instances, RESUME_TIMEOUT)
+
+
+async def check_unavailable(instance):
+    async def check(request, *arguments):
+        assert (await request(*arguments)).status == 503
+
+    with trio.fail_after(UNAVAILABLE_TIMEOUT + 2):  # The margin is for a busy machine.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(check, instance.ask, "/ready")
+            nursery.start_soon(check, instance.ask, "/prices/uncached")
+            nursery.start_soon(check, instance.put, "refused", 1)
+
+
+async def check_recovered(service):
+    """Pause the load, and wait until each instance agrees with the database."""
+    await check_job_resumes(service, service.instances)
+    first, second, third = service.instances
+    async with first.load_lock, second.load_lock, third.load_lock:
+        prices = dict(await service.database.execute("SELECT item, cents FROM prices"))
+        for instance in service.instances:
+            await instance.until_answer("/ready", 204)
+            await instance.until_answer("/total", 200, sum(prices.values()))
+            for item, cents in prices.items():
+                await instance.until_answer(f"/prices/{item}", 200, cents)
+
+
+async def change_a_cached_price(service):
+    writer, reader, _ = service.instances
+    assert (await reader.ask("/prices/fig")).status == 404
+    await service.database.execute("INSERT INTO prices VALUES ('fig', 1)")
+    assert (await reader.ask("/prices/fig")).status == 404
+
+    assert (await writer.put("fig", 2)).status == 204
+    await reader.until_answer("/prices/fig", 200, 2)
+
+
+async def send_bad_requests(service):
+    instance = service.instances[0]
+    for cents in (-1, 2**63, 1.5, float("nan"), None, "\ud800", [1]):
+        assert (await instance.put("fig", cents)).status == 422, cents
+    for item in ("%00", "%ff", "a%0A", "';--", "a" * 5000):
+        assert (await instance.put(item, 1)).status == 422, item
+        assert (await instance.ask(f"/prices/{item}")).status == 422, item
+    assert (await instance.ask("/prices/fig", "PUT", "{")).status == 422
+    await check_recovered(service)
+
+
+async def check_orderly_exit(instance):
+    result = await instance.program.end(None)
+    assert "draining" in result.err
+    assert "shutdown complete" in result.err
+
+
+async def restart_each_instance(service):
+    for cents, instance in enumerate(service.instances):
+        async with instance.load_lock:
+            async with service.during_write(instance, cents, statuses={204}):
+                instance.program.process.terminate()
+            await check_orderly_exit(instance)
+            assert not instance.count_logged("shutting down, because")
+            await service.start(instance)
+    await check_recovered(service)
+
+
+async def end_a_background_task(service, how):
+    instance, other, _ = service.instances
+    async with instance.load_lock:
+        async with service.during_write(instance, 7, statuses={204}):
+            await other.put(f"{how}-{instance.name}", 1)
+        await check_orderly_exit(instance)
+        assert instance.count_logged("RuntimeError: a bug") == (how == "raise")
+        await service.start(instance)
+    await check_recovered(service)
+
+
+async def kill_the_owner(service):
+    owner = await service.owner()
+    await owner.program.kill()
+    await check_job_resumes(service, service.others(owner))
+    await service.start(owner)
+    await check_recovered(service)
+
+
+async def freeze_the_owner(service):
+    owner = await service.owner()
+    others = service.others(owner)
+
+    async def lock_is_released():
+        return (await others[0].put("slow", 2)).status == 204
+
+    assert (await owner.ask("/prices/missed")).status == 404
+    async with service.during_write(owner, 1, statuses={204, 503}):
+        owner.program.freeze()
+        await check_job_resumes(service, others)
+        await until(lock_is_released, 15)
+        assert (await others[0].put("missed", 1)).status == 204
+        owner.program.thaw()
+    await check_recovered(service)
+
+
+async def stop_the_database(service):
+    restarted, running, _ = service.instances
+    await service.database.stop()
+    await check_unavailable(running)
+    assert (await running.ask("/total")).status == 503
+    assert (await running.ask("/prices/missed")).cents == 1  # It is cached.
+
+    restarted.program.process.terminate()
+    await check_orderly_exit(restarted)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(service.start, restarted)
+        await restarted.until_answer("/ready", 503)
+        await service.start_database()
+    await check_recovered(service)
+
+
+async def cut_the_owner_from_the_database(service, lan):
+    owner = await service.owner()
+    with lan.cut((owner.name, "database"), ("database", owner.name)):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(check_unavailable, owner)
+            await check_job_resumes(service, service.others(owner))
+        assert re.search("job report (failed|timed out)", owner.program.err)
+    await check_recovered(service)
+
+
+async def freeze_the_database(service):
+    service.database.freeze()
+    await check_unavailable(service.instances[0])
+    service.database.thaw()
+    await check_recovered(service)
+
+
+async def cut_the_instances_from_each_other(service, lan):
+    owner = await service.owner()
+    with lan.cut(*itertools.permutations(NAMES, 2)):
+        await service.next_to_log("started here", service.others(owner))  # a second owner
+        await trio.sleep(3 * MAX_AGE)
+        await check_recovered(service)
+    await service.next_to_log("was cancelled here", service.instances)
+    await check_recovered(service)
+
+
+@pytest.fixture
+async def database():
+    with postgres_cluster() as server:
+        await server.start()
+        await server.execute((EXAMPLE / "schema.sql").read_text(encoding="utf-8"))
+        yield server
+
+
+UNIT_TEST_IMPORTS = """
+import asyncio, threading
+from fastapi.testclient import TestClient
+from web import cache, prices
+from web.app import app
+"""
+
+
+async def run_unit_test(folder, database, source):
+    copy_example(folder, settings="REPORT_PERIOD = 1\n")
+    env = environ(DATABASE_URL=database.dsn(), BARNACLE_NAME="test@127.0.0.1")
+    command = (sys.executable, "-c", UNIT_TEST_IMPORTS + source)
+    async with run_program(*command, cwd=folder, env=env) as program:
+        return await program.end(None, 60)
+
+
+TASK_THAT_FAILS = """
+async def follow(self, messages):
+    await anext(messages)
+    raise RuntimeError("a bug")
+
+cache.Cache.follow = follow
+with TestClient(app) as client:
+    client.put("/prices/fig", json={"cents": 1})
+"""
+
+
+async def test_failed_task_raises_from_test_client(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, TASK_THAT_FAILS)
+    assert result.code == 1
+    assert "RuntimeError: a bug" in result.err
+
+
+FAULTY_JOB = """
+last_run_started = threading.Event()
+
+async def fail():
+    raise RuntimeError("a bug")
+
+async def fail_in_cleanup():
+    last_run_started.set()
+    try:
+        await asyncio.sleep(100)
+    finally:
+        raise OSError("the cleanup failed")
+
+runs = [fail, asyncio.Event().wait, fail_in_cleanup]
+prices.report = lambda database: runs.pop(0)()
+with TestClient(app) as client:
+    last_run_started.wait()
+    assert client.get("/total").json() == {"cents": 0}
+"""
+
+
+async def test_faulty_job_prevents_neither_later_runs_nor_the_shutdown(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, FAULTY_JOB)
+    assert result.code == 0, result.err
+    assert "RuntimeError: a bug" in result.err
+    assert "a run may take at most 1 s" in result.err
+
+
+async def test_commands_of_the_readme(tmp_path, mapper):
+    if is_root():
+        skip_unless_ci("PostgreSQL refuses to run as root")
+    require_program("curl")
+    folders = [Path(sys.executable).parent, Path(find_program("initdb")).parent, os.environ["PATH"]]
+    env = environ(PATH=os.pathsep.join(map(str, folders)), LC_ALL="C")
+    ports = {port: str(free_port()) for port in ("5544", "8001", "8002", "8003")}
+    readme = (EXAMPLE / "README.md").read_text(encoding="utf-8")
+    readme = re.sub("|".join(ports), lambda found: ports[found[0]], readme)
+    _install, start, use, stop = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
+    copy_example(tmp_path)
+
+    async with run_program("bash", cwd=tmp_path, env=env) as shell:
+        try:
+            await shell.write(start)
+            await shell.wait(lambda: shell.err.count("Uvicorn running") == 3, 90)
+            await shell.write(f"{use}{stop}exit\n")
+            result = await shell.end(None)
+        finally:
+            if shell.process.returncode is None:
+                for child in psutil.Process(shell.process.pid).children():
+                    child.kill()
+            with suppress(FileNotFoundError):  # PostgreSQL has detached itself from the shell.
+                pid = (tmp_path / "data/postmaster.pid").read_bytes().split()[0]
+                os.kill(int(pid), signal.SIGQUIT)
+
+    assert result.code == 0, result.err
+    assert result.out.count('{"cents":300}') == 2
