@@ -53,9 +53,9 @@ async def test_fastapi_route_with_request_ids(tmp_path, port):
 
 
 FULL_NODE_IMPORTS = """
-import asyncio, logging, os
+import asyncio, logging, os, signal
 from contextlib import asynccontextmanager
-from barnacle_trio import aio, local_epmd
+from barnacle_trio import Atom, aio, local_epmd
 from fastapi import FastAPI
 """
 
@@ -82,6 +82,40 @@ async def test_full_node_survives_an_error_of_its_singleton(tmp_path, port):
         await web.line("sending")
         result = await web.end()
     assert result.err.count("the reports failed") == 1
+    assert "shutdown complete" in result.err
+
+
+TASK_THAT_FAILS_DURING_A_REQUEST = """
+from fastapi import Request
+
+app = FastAPI(lifespan=lifespan)
+requested = asyncio.Event()
+
+async def run_reports(node):
+    await requested.wait()
+    raise RuntimeError("a bug")
+
+@app.get("/")
+async def get(request: Request) -> None:
+    requested.set()
+    await asyncio.sleep(1)
+    await request.state.node.whereis_name(Atom("reports"))
+"""
+
+
+@needs_posix("uvicorn's graceful shutdown on SIGTERM")
+async def test_failed_task_shuts_the_full_node_down_in_order(tmp_path, port):
+    require_modules("fastapi", "uvicorn")
+    source = FULL_NODE_IMPORTS + programs("py")[1] + TASK_THAT_FAILS_DURING_A_REQUEST
+    (tmp_path / "web.py").write_text(source, encoding="utf-8")
+    command = (sys.executable, "-m", "uvicorn", "web:app", "--port", port)
+
+    async with run_program(*command, cwd=tmp_path, env=environ()) as web:
+        await web.wait(lambda: "Uvicorn running" in web.err)
+        assert (await ask(port)).status == 200
+        result = await web.end(None)
+
+    assert "RuntimeError: a bug" in result.err
     assert "shutdown complete" in result.err
 
 
