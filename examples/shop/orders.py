@@ -19,6 +19,8 @@ CREATE TABLE IF NOT EXISTS orders (
     done_by TEXT                 -- the instance; NULL while the order is open
 )
 """
+# The queue polls for open orders. Without this index, each poll would read the finished ones too.
+CREATE_INDEX = "CREATE INDEX IF NOT EXISTS open_orders ON orders (number) WHERE done_by IS NULL"
 ENABLE_WAL = "PRAGMA journal_mode = WAL"  # Faster when several processes write.
 BUSY_TIMEOUT = 30  # Seconds to wait for another process's write lock.
 
@@ -39,10 +41,10 @@ class Orders:
         """Store an order, unless its id is already stored."""
         await self._run("INSERT OR IGNORE INTO orders (id, item) VALUES (?, ?)", order_id, item)
 
-    async def list_open(self, after: int) -> list[Order]:
-        """Return the open orders whose number is greater than ``after``."""
-        select = "SELECT number, item FROM orders WHERE done_by IS NULL AND number > ? ORDER BY 1"
-        return [Order(*row) for row in await self._run(select, after)]
+    async def list_open(self) -> list[Order]:
+        """Return the open orders, oldest first."""
+        select = "SELECT number, item FROM orders WHERE done_by IS NULL ORDER BY number"
+        return [Order(*row) for row in await self._run(select)]
 
     async def finish(self, number: int, by: str) -> None:
         """Record which instance processed an order. Only the first call has an effect."""
@@ -79,4 +81,5 @@ async def open_orders(path: Path) -> AsyncIterator[Orders]:
                 await trio.sleep(0.05)
 
         await trio.to_thread.run_sync(database.execute, CREATE_TABLE)
+        await trio.to_thread.run_sync(database.execute, CREATE_INDEX)
         yield Orders(database)

@@ -5,9 +5,8 @@ import sqlite3
 import pytest
 import trio
 
-from barnacle_trio import epmd, open_barnacle
 from examples.shop.orders import Order
-from examples.shop.queue import RETRY_DELAY, own_queue, process_orders
+from examples.shop.queue import RETRY_DELAY, distribute_orders, process_orders
 
 
 class FakeOrders:
@@ -17,9 +16,9 @@ class FakeOrders:
         self._failing = failing
         self.failure_times = []
 
-    async def list_open(self, after):
+    async def list_open(self):
         await self._query("list_open")
-        return [Order(1, "a barnacle")][after:]
+        return [Order(1, "a barnacle")]
 
     async def finish(self, number, by):
         await self._query("finish")
@@ -34,9 +33,10 @@ class FakeOrders:
 @pytest.mark.parametrize("failing", ["list_open", "finish"])
 async def test_shop_waits_before_retrying_fake_database(failing, a, b, autojump_clock):
     orders = FakeOrders(failing)
-    async with open_barnacle(epmd([b.name]), a) as barnacle, trio.open_nursery() as nursery:
+    await a.connect(b.name)
+    async with trio.open_nursery() as nursery:
         nursery.start_soon(process_orders, b, orders)
-        nursery.start_soon(own_queue, a, barnacle, orders)
+        nursery.start_soon(distribute_orders, a, orders)
         await trio.sleep(3 * RETRY_DELAY)
         nursery.cancel_scope.cancel()
 
