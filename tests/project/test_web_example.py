@@ -223,12 +223,14 @@ async def freeze_the_database(service):
 
 
 async def cut_the_instances_from_each_other(service, lan):
-    owner = await service.owner()
+    def all_logged_for_both_peers(text):
+        return all(instance.count_logged(text) >= 2 for instance in service.instances)
+
     with lan.cut(*itertools.permutations(NAMES, 2)):
-        await service.next_to_log("started here", service.others(owner))  # a second owner
-        await trio.sleep(3 * MAX_AGE)
+        await until(lambda: all_logged_for_both_peers("stopped responding"))
+        await trio.sleep(3 * max(PERIOD, MAX_AGE))  # Each instance owns the job now.
         await check_recovered(service)
-    await service.next_to_log("was cancelled here", service.instances)
+    await until(lambda: all_logged_for_both_peers("is up again"))
     await check_recovered(service)
 
 
@@ -271,6 +273,24 @@ async def test_failed_task_raises_from_test_client(tmp_path, database):
     result = await run_unit_test(tmp_path, database, TASK_THAT_FAILS)
     assert result.code == 1
     assert "RuntimeError: a bug" in result.err
+
+
+CONNECTIONS_THAT_BREAK = """
+import os, psycopg
+
+with TestClient(app) as client, psycopg.connect(os.environ["DATABASE_URL"]) as connection:
+    client.portal.call(client.app_state["database"].pool.wait)
+    connection.execute(
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
+        "WHERE datname = current_database() AND pid != pg_backend_pid()"
+    )
+    assert client.get("/ready").status_code == 204
+"""
+
+
+async def test_broken_idle_connections_fail_no_request(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, CONNECTIONS_THAT_BREAK)
+    assert result.code == 0, result.err
 
 
 FAULTY_JOB = """
