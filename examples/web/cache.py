@@ -33,7 +33,7 @@ class Cache:
             yield
         finally:  # Even a transaction that raised an exception may have committed.
             self.entries.pop(encoded, None)
-            await self.pubsub.broadcast(TOPIC, encoded)  # noqa: ASYNC102 - asyncio cancels once
+            await self.pubsub.broadcast(TOPIC, encoded)  # noqa: ASYNC102 - a rule for Trio
 
     async def follow(self, messages: AsyncIterable[object]) -> None:
         async for message in messages:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from psycopg import AsyncConnection, OperationalError
-from psycopg.errors import IdleInTransactionSessionTimeout
+from psycopg.errors import IdleInTransactionSessionTimeout, ReadOnlySqlTransaction
 from psycopg_pool import AsyncConnectionPool
 
 from .settings import DATABASE_TIMEOUT
@@ -21,6 +21,7 @@ class Database:
             url,
             kwargs={"connect_timeout": DATABASE_TIMEOUT, "target_session_attrs": "read-write"},
             open=False,
+            max_size=10,
             check=self._check_connection,
             timeout=DATABASE_TIMEOUT / 2,
             reconnect_timeout=DATABASE_TIMEOUT,  # By default, the backoff grows to minutes.
@@ -40,10 +41,14 @@ class Database:
                 # If this instance freezes or is cut off, the server must release its locks.
                 limit = "SELECT set_config('idle_in_transaction_session_timeout', %s, true)"
                 await connection.execute(limit, [f"{DATABASE_TIMEOUT}s"])
-                yield connection
+                try:
+                    yield connection
+                except asyncio.CancelledError:  # A rollback would wait for the server.
+                    await connection.close()  # noqa: ASYNC102 - this does not wait
+                    raise
         except TimeoutError as error:
             raise DatabaseUnavailable(f"a transaction took over {DATABASE_TIMEOUT} s") from error
-        except (OperationalError, IdleInTransactionSessionTimeout) as error:
+        except (OperationalError, IdleInTransactionSessionTimeout, ReadOnlySqlTransaction) as error:
             raise DatabaseUnavailable(str(error)) from error
 
     async def _check_connection(self, connection: AsyncConnection) -> None:

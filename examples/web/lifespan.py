@@ -64,7 +64,7 @@ async def run_or_shut_down(work: Awaitable[None], stopping: asyncio.Event) -> No
 
     try:
         await work
-    except Exception:  # In the TaskGroup, it would close the node while uvicorn keeps listening.
+    except Exception:  # If it escaped, the node would close while uvicorn keeps listening.
         logger.exception("a background task failed")
     finally:
         if not stopping.is_set():

@@ -34,6 +34,7 @@ NO_EXPIRY = "MAX_AGE = 1000\n"
 # The limits of the README.
 RESUME_TIMEOUT = PERIOD + 15
 UNAVAILABLE_TIMEOUT = 6
+MARGIN = 2  # for a busy machine
 
 # A write of the item "raise-web1" or "return-web1" ends this task on that instance.
 FAULTY_FOLLOW = """
@@ -70,9 +71,9 @@ async def test_bad_requests_and_shutdowns_lose_no_request(tmp_path, mapper):
 
 async def test_kill_freeze_and_database_outage(tmp_path, mapper):
     async with open_service(tmp_path, settings=NO_EXPIRY + SHORT_FAILURE_TIMEOUT) as service:
+        await stop_the_database(service)
         await kill_the_owner(service)
         await freeze_the_owner(service)
-        await stop_the_database(service)
 
     assert not any(PASSWORD in program.err for program in service.programs)
 
@@ -87,15 +88,15 @@ async def test_cuts_and_frozen_database(tmp_path):
             await cut_the_instances_from_each_other(service, lan)
 
 
-async def check_job_resumes(service, instances):
-    await service.next_to_log("the prices add up", instances, RESUME_TIMEOUT)
+async def check_job_resumes(service, instances, seconds=RESUME_TIMEOUT):
+    await service.next_to_log("the prices add up", instances, seconds)
 
 
 async def check_unavailable(instance):
     async def check(request, *arguments):
         assert (await request(*arguments)).status == 503
 
-    with trio.fail_after(UNAVAILABLE_TIMEOUT + 2):  # The margin is for a busy machine.
+    with trio.fail_after(UNAVAILABLE_TIMEOUT + MARGIN):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(check, instance.ask, "/ready")
             nursery.start_soon(check, instance.ask, "/prices/uncached")
@@ -147,6 +148,7 @@ async def restart_each_instance(service):
         async with instance.load_lock:
             async with service.during_write(instance, cents, statuses={204}):
                 instance.program.process.terminate()
+                await service.next_to_log("Shutting down", [instance])
             await check_orderly_exit(instance)
             assert not instance.count_logged("shutting down, because")
             await service.start(instance)
@@ -158,6 +160,7 @@ async def end_a_background_task(service, how):
     async with instance.load_lock:
         async with service.during_write(instance, 7, statuses={204}):
             await other.put(f"{how}-{instance.name}", 1)
+            await until(lambda: instance.count_logged("Shutting down"))
         await check_orderly_exit(instance)
         assert instance.count_logged("RuntimeError: a bug") == (how == "raise")
         await service.start(instance)
@@ -180,9 +183,11 @@ async def freeze_the_owner(service):
         return (await others[0].put("slow", 2)).status == 204
 
     assert (await owner.ask("/prices/missed")).status == 404
-    async with service.during_write(owner, 1, statuses={204, 503}):
+    async with service.during_write(owner, 1, statuses={503}) as continue_write:
         owner.program.freeze()
-        await check_job_resumes(service, others)
+        continue_write()
+        # `FAILURE_TIMEOUT` is 6 s shorter here than in the example.
+        await check_job_resumes(service, others, RESUME_TIMEOUT - 6)
         await until(lock_is_released, 15)
         assert (await others[0].put("missed", 1)).status == 204
         owner.program.thaw()
@@ -191,10 +196,13 @@ async def freeze_the_owner(service):
 
 async def stop_the_database(service):
     restarted, running, _ = service.instances
+    await service.database.execute("INSERT INTO prices VALUES ('cached', 1)")
+    await running.ask("/prices/cached")
+
     await service.database.stop()
     await check_unavailable(running)
     assert (await running.ask("/total")).status == 503
-    assert (await running.ask("/prices/missed")).cents == 1  # It is cached.
+    assert (await running.ask("/prices/cached")).cents == 1
 
     restarted.program.process.terminate()
     await check_orderly_exit(restarted)
@@ -277,7 +285,9 @@ async def test_failed_task_raises_from_test_client(tmp_path, database):
 
 CONNECTIONS_THAT_BREAK = """
 import os, psycopg
+from web import lifespan
 
+lifespan.run_job = lambda *_: asyncio.Event().wait()  # The job would replace the connections.
 with TestClient(app) as client, psycopg.connect(os.environ["DATABASE_URL"]) as connection:
     client.portal.call(client.app_state["database"].pool.wait)
     connection.execute(
@@ -291,6 +301,48 @@ with TestClient(app) as client, psycopg.connect(os.environ["DATABASE_URL"]) as c
 async def test_broken_idle_connections_fail_no_request(tmp_path, database):
     result = await run_unit_test(tmp_path, database, CONNECTIONS_THAT_BREAK)
     assert result.code == 0, result.err
+
+
+DATABASE_THAT_BECOMES_READ_ONLY = """
+import os, psycopg
+
+admin = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
+with TestClient(app) as client, admin:
+    client.portal.call(client.app_state["database"].pool.wait)
+    admin.execute("ALTER SYSTEM SET default_transaction_read_only = on")
+    admin.execute("SELECT pg_reload_conf()")
+    while (status := client.put("/prices/fig", json={"cents": 1}).status_code) == 204:
+        pass
+    assert status == 503
+"""
+
+
+async def test_write_to_a_read_only_database_gets_a_503(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, DATABASE_THAT_BECOMES_READ_ONLY)
+    assert result.code == 0, result.err
+
+
+SESSION_THAT_FREEZES_BETWEEN_QUERIES = """
+import os, signal, time
+from fastapi import Request
+
+@app.get("/wait")
+async def wait(request: Request) -> None:
+    async with request.state.database.transaction() as connection:
+        os.kill(connection.info.backend_pid, signal.SIGSTOP)
+        await asyncio.sleep(100)
+
+with TestClient(app) as client:
+    started_at = time.monotonic()
+    assert client.get("/wait").status_code == 503
+    print(time.monotonic() - started_at)
+"""
+
+
+async def test_time_limit_holds_between_queries(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, SESSION_THAT_FREEZES_BETWEEN_QUERIES)
+    assert result.code == 0, result.err
+    assert float(result.out) < UNAVAILABLE_TIMEOUT + MARGIN
 
 
 FAULTY_JOB = """
@@ -321,7 +373,7 @@ async def test_faulty_job_prevents_neither_later_runs_nor_the_shutdown(tmp_path,
     assert "a run may take at most 1 s" in result.err
 
 
-async def test_commands_of_the_readme(tmp_path, mapper):
+async def test_commands_of_the_readme(tmp_path):
     if is_root():
         skip_unless_ci("PostgreSQL refuses to run as root")
     require_program("curl")

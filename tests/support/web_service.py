@@ -25,12 +25,12 @@ NAMES = ["web1", "web2", "web3"]
 PERIOD = 2
 DOCUMENTED_MAX_AGE = 30
 
-# Each write is recorded. A write of the item "slow" holds its lock for a second.
+# Each write is recorded. A write of the item "slow" waits for `Service.during_write`.
 HISTORY = """
 CREATE TABLE history (item text, cents bigint);
 CREATE FUNCTION record_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     INSERT INTO history VALUES (NEW.item, NEW.cents);
-    PERFORM pg_sleep(1) WHERE NEW.item = 'slow';
+    PERFORM pg_advisory_xact_lock_shared(1), pg_sleep(0.5) WHERE NEW.item = 'slow';
     RETURN NEW;
 END $$;
 CREATE TRIGGER record_write AFTER INSERT OR UPDATE ON prices
@@ -161,18 +161,21 @@ class Service:
 
     @asynccontextmanager
     async def during_write(self, instance, cents, statuses):
-        """Enter the block while `instance` writes the item "slow", and then check the status."""
+        """Enter the block while `instance` writes the item "slow", and then check the status.
+
+        The write continues at the end of the block, or when the yielded function is called.
+        """
 
         async def write():
             assert (await instance.put("slow", cents)).status in statuses
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(write)
-            query = (
-                "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query ~ '^INSERT'"
-            )
-            await until(lambda: self.database.execute(f"SELECT 1 WHERE EXISTS ({query})"))
-            yield
+            with self.database.connect() as connection:
+                connection.execute("SELECT pg_advisory_lock(1)")
+                nursery.start_soon(write)
+                waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'"
+                await until(lambda: connection.execute(waiting).fetchall())
+                yield connection.close
 
     async def apply_load(self, instance):
         """Keep changing one item through this instance, and reading those of all instances."""
