@@ -7,6 +7,7 @@ from typing import Annotated
 from fastapi import Body, FastAPI, HTTPException, Path, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
+from psycopg import DataError, IntegrityError
 
 from barnacle_trio import ProcessDown, RemoteError
 from . import prices
@@ -50,11 +51,23 @@ async def check_readiness(request: Request) -> None:
         await connection.execute("SELECT FROM job_runs LIMIT 0")  # This fails without the schema.
 
 
+@app.get("/live", status_code=204)
+async def check_liveness() -> None:
+    """Answer unless the event loop is blocked."""
+
+
 @app.exception_handler(RequestValidationError)
 async def respond_invalid(request: Request, error: RequestValidationError) -> JSONResponse:
     # FastAPI's own handler quotes the input, and so fails with a 500 for NaN or invalid Unicode.
     problems = [{"loc": problem["loc"], "msg": problem["msg"]} for problem in error.errors()]
     return JSONResponse({"detail": problems}, 422)
+
+
+@app.exception_handler(DataError)
+@app.exception_handler(IntegrityError)
+async def respond_rejected(request: Request, error: Exception) -> JSONResponse:
+    logger.warning("%s %r was rejected: %s", request.method, request.url.path, type(error).__name__)
+    return JSONResponse({"detail": "the database rejected a value"}, 422)
 
 
 @app.exception_handler(DatabaseUnavailable)

@@ -30,10 +30,8 @@ async def run_job(node: Node, database: Database, name: str, period: int, job: J
             await node.run_singleton(Atom(name), aio.in_asyncio(run_each_period))
         except DatabaseUnavailable as error:
             logger.warning("job %s failed: %r", name, error)
-        except TimeoutError:
-            logger.exception("job %s timed out; a run may take at most %d s", name, period)
         except Exception:  # If this ended the task, one bad row could stop each instance in turn.
-            logger.exception("job %s failed", name)
+            logger.exception("job %s failed, or took longer than %d s", name, period)
         await asyncio.sleep(1)
 
 

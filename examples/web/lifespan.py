@@ -19,10 +19,14 @@ from .jobs import run_job
 from .settings import CALL_TIMEOUT, FAILURE_TIMEOUT, REPORT_PERIOD
 
 logger = logging.getLogger(__name__)
+JOBS = [("report", REPORT_PERIOD, prices.report)]
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
+    if len({name for name, _, _ in JOBS}) < len(JOBS):
+        raise ValueError("two of the JOBS have the same name, so only one would run: rename one")
+
     url = os.environ["DATABASE_URL"]
     strategy = postgres(url, channel="web")
     database = Database(url)
@@ -43,7 +47,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
         def start(work: Awaitable[None]) -> asyncio.Task[None]:
             return tasks.create_task(run_or_shut_down(work, stopping))
 
-        jobs = [start(run_job(node, database, "report", REPORT_PERIOD, prices.report))]
+        jobs = [start(run_job(node, database, *job)) for job in JOBS]
         services = [start(node.serve(total)), start(cache.follow(messages))]
 
         yield {"node": node, "database": database, "cache": cache}

@@ -134,6 +134,10 @@ async def send_bad_requests(service):
         assert (await instance.put(item, 1)).status == 422, item
         assert (await instance.ask(f"/prices/{item}")).status == 422, item
     assert (await instance.ask("/prices/fig", "PUT", "{")).status == 422
+
+    await service.database.execute("ALTER TABLE prices ADD CHECK (cents::integer < 1000000)")
+    for cents in (10**6, 2**31):  # a violated constraint, and a number that is out of range
+        assert (await instance.put("fig", cents)).status == 422, cents
     await check_recovered(service)
 
 
@@ -201,6 +205,7 @@ async def stop_the_database(service):
 
     await service.database.stop()
     await check_unavailable(running)
+    assert (await running.ask("/live")).status == 204
     assert (await running.ask("/total")).status == 503
     assert (await running.ask("/prices/cached")).cents == 1
 
@@ -219,7 +224,7 @@ async def cut_the_owner_from_the_database(service, lan):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(check_unavailable, owner)
             await check_job_resumes(service, service.others(owner))
-        assert re.search("job report (failed|timed out)", owner.program.err)
+        assert owner.count_logged("job report failed")
     await check_recovered(service)
 
 
@@ -253,13 +258,13 @@ async def database():
 UNIT_TEST_IMPORTS = """
 import asyncio, threading
 from fastapi.testclient import TestClient
-from web import cache, prices
+from web import cache, lifespan
 from web.app import app
 """
 
 
 async def run_unit_test(folder, database, source):
-    copy_example(folder, settings="REPORT_PERIOD = 1\n")
+    copy_example(folder)
     env = environ(DATABASE_URL=database.dsn(), BARNACLE_NAME="test@127.0.0.1")
     command = (sys.executable, "-c", UNIT_TEST_IMPORTS + source)
     async with run_program(*command, cwd=folder, env=env) as program:
@@ -285,9 +290,8 @@ async def test_failed_task_raises_from_test_client(tmp_path, database):
 
 CONNECTIONS_THAT_BREAK = """
 import os, psycopg
-from web import lifespan
 
-lifespan.run_job = lambda *_: asyncio.Event().wait()  # The job would replace the connections.
+lifespan.JOBS.clear()  # The job would replace the connections.
 with TestClient(app) as client, psycopg.connect(os.environ["DATABASE_URL"]) as connection:
     client.portal.call(client.app_state["database"].pool.wait)
     connection.execute(
@@ -359,7 +363,7 @@ async def fail_in_cleanup():
         raise OSError("the cleanup failed")
 
 runs = [fail, asyncio.Event().wait, fail_in_cleanup]
-prices.report = lambda database: runs.pop(0)()
+lifespan.JOBS = [("faulty", 2, lambda database: runs.pop(0)())]
 with TestClient(app) as client:
     last_run_started.wait()
     assert client.get("/total").json() == {"cents": 0}
@@ -370,7 +374,13 @@ async def test_faulty_job_prevents_neither_later_runs_nor_the_shutdown(tmp_path,
     result = await run_unit_test(tmp_path, database, FAULTY_JOB)
     assert result.code == 0, result.err
     assert "RuntimeError: a bug" in result.err
-    assert "a run may take at most 1 s" in result.err
+    assert "job faulty failed, or took longer than 2 s" in result.err
+
+
+async def test_jobs_with_the_same_name_are_refused(tmp_path, database):
+    source = "lifespan.JOBS *= 2\nwith TestClient(app): pass"
+    result = await run_unit_test(tmp_path, database, source)
+    assert "ValueError: two of the JOBS have the same name" in result.err
 
 
 async def test_commands_of_the_readme(tmp_path):
