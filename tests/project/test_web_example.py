@@ -22,7 +22,7 @@ from tests.support.platforms import is_root, needs_posix
 from tests.support.ports import free_port
 from tests.support.postgres_server import PASSWORD, find_program, postgres_cluster
 from tests.support.process import run_program, until
-from tests.support.programs import require_program, skip_unless_ci
+from tests.support.programs import require_program
 from tests.support.web_service import EXAMPLE, NAMES, PERIOD, copy_example, open_service
 
 pytestmark = [pytest.mark.slow, needs_posix("uvicorn's graceful shutdown on SIGTERM")]
@@ -383,9 +383,8 @@ async def test_jobs_with_the_same_name_are_refused(tmp_path, database):
     assert "ValueError: two of the JOBS have the same name" in result.err
 
 
+@pytest.mark.skipif(is_root(), reason="the commands are for an ordinary user")
 async def test_commands_of_the_readme(tmp_path):
-    if is_root():
-        skip_unless_ci("PostgreSQL refuses to run as root")
     require_program("curl")
     folders = [Path(sys.executable).parent, Path(find_program("initdb")).parent, os.environ["PATH"]]
     env = environ(PATH=os.pathsep.join(map(str, folders)), LC_ALL="C")
