@@ -39,16 +39,16 @@ CREATE TRIGGER record_write AFTER INSERT OR UPDATE ON prices
 
 # A run waits for the database long enough for a fault to interrupt it.
 SLOW_REPORT = """
-async def report(database, report=report):
+async def report(database, *arguments, report=report):
     async with database.transaction() as connection:
         await connection.execute("SELECT pg_sleep(0.3)")
-    await report(database)
+    await report(database, *arguments)
 """
 
 
-def copy_example(folder, **additions):
+def copy_example(folder, source=EXAMPLE, **additions):
     """Copy the example into `folder`, and append code to the modules that are named."""
-    shutil.copytree(EXAMPLE, folder / "web", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(source, folder / "web", ignore=shutil.ignore_patterns("__pycache__"))
     for module, code in additions.items():
         with (folder / "web" / f"{module}.py").open("a", encoding="utf-8") as file:
             file.write(code)
@@ -226,17 +226,17 @@ class Service:
 
 
 @asynccontextmanager
-async def open_service(folder, lan=None, settings="", **additions):
+async def open_service(folder, lan=None, settings="", source=EXAMPLE, **additions):
     """Run the service under load. After the block, check its answers and its runs."""
     settings = f"REPORT_PERIOD = {PERIOD}\n{settings}"
-    copy_example(folder, settings=settings, prices=SLOW_REPORT, **additions)
+    copy_example(folder, source, settings=settings, prices=SLOW_REPORT, **additions)
 
     async with AsyncExitStack() as stack:
         database = stack.enter_context(postgres_cluster())
         service = Service(folder, database, lan.hosts if lan else {}, stack)
         stack.callback(lambda: print(*(program.err for program in service.programs), sep="\n\n"))
         await service.start_database()
-        await database.execute((EXAMPLE / "schema.sql").read_text(encoding="utf-8") + HISTORY)
+        await database.execute((source / "schema.sql").read_text(encoding="utf-8") + HISTORY)
         await database.execute("INSERT INTO prices SELECT unnest(%s::text[]), 0", NAMES)
         await service.start(*service.instances)
 
