@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import barnacle_trio
-from barnacle_trio import Atom, ConfigurationError, GlobalName, Node, page
+from barnacle_trio import Atom, ConfigurationError, GlobalName, Node, ProcessDown, page
 from barnacle_trio.epmd import serve_epmd
 from barnacle_trio.testing import MemoryNetwork
 
@@ -73,6 +73,23 @@ async def test_start_does_not_wait_for_the_name(member, autojump_clock):
             await nursery.start(node.serve_singleton, NAME, answer_with(1))
 
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("name", "label"), [(NAME, "counter"), ("two\nlines", "two lines"), ((1, 2), "(1, 2)")]
+)
+async def test_crash_is_logged_with_the_name(name, label, autojump_clock, caplog):
+    async def crash(_request):
+        raise ValueError("a bug")
+
+    async with MemoryNetwork().open_node(A, member=True) as node, trio.open_nursery() as nursery:
+        await nursery.start(node.serve_singleton, name, crash)
+        with pytest.raises(ProcessDown):
+            await node.call(GlobalName(name), None)
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+
+    assert f"[{label}] crashed" in caplog.text
 
 
 async def test_start_raises_for_invalid_arguments(autojump_clock):
