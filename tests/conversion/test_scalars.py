@@ -220,6 +220,15 @@ def test_decimal_that_the_receiver_would_refuse_is_not_sent(text):
     assert dump_error(Decimal(text), Decimal)
 
 
+@pytest.mark.parametrize("sign", [1, -1])
+def test_huge_integer_is_refused_before_it_is_converted_to_a_decimal(sign):
+    largest = sign * (10**4000 - 1)
+    assert round_trip(largest, Decimal) == largest
+    assert "at most 4000 digits" in dump_error(largest + sign, Decimal)
+    # Converting these three million digits would outlast the test's deadline.
+    assert "at most 4000 digits" in dump_error(sign << 10_000_000, Decimal)
+
+
 @pytest.mark.parametrize(
     ("month", "day", "fold"),
     [(7, 1, 0), (10, 25, 0), (10, 25, 1), (3, 29, 0), (3, 29, 1)],
