@@ -37,9 +37,9 @@ async def serve_customer(orders: Orders, stream: trio.SocketStream) -> None:
     async with stream:
         try:
             with trio.fail_after(REQUEST_TIMEOUT):
-                method, path, body = await read_request(connection, stream)
+                method, target, body = await read_request(connection, stream)
                 try:
-                    status, text = await respond(orders, method, path, body)
+                    status, text = await respond(orders, method, target, body)
                 except sqlite3.Error as error:
                     print(f"cannot serve a customer: {error}", flush=True)
                     status, text = 503, b"the database has failed; try again later\n"
@@ -53,9 +53,9 @@ async def serve_customer(orders: Orders, stream: trio.SocketStream) -> None:
 
 async def read_request(
     connection: h11.Connection, stream: trio.SocketStream
-) -> tuple[bytes, str, str]:
+) -> tuple[bytes, bytes, str]:
     method = b""
-    path = ""
+    target = b""
     body = b""
 
     while not isinstance(event := connection.next_event(), h11.EndOfMessage):
@@ -63,7 +63,7 @@ async def read_request(
             connection.receive_data(await stream.receive_some())
         elif isinstance(event, h11.Request):
             method = event.method
-            path = unquote(event.target)
+            target = event.target
         elif isinstance(event, h11.Data):
             body += event.data
             if len(body) > MAX_REQUEST_BYTES:
@@ -71,10 +71,15 @@ async def read_request(
         else:
             raise h11.RemoteProtocolError("the client closed the connection")
 
-    return method, path, body.decode(errors="replace")
+    return method, target, body.decode(errors="replace")
 
 
-async def respond(orders: Orders, method: bytes, path: str, body: str) -> tuple[int, bytes]:
+async def respond(orders: Orders, method: bytes, target: bytes, body: str) -> tuple[int, bytes]:
+    try:
+        path = unquote(target, errors="strict")  # Replacing bad bytes would merge different ids.
+    except UnicodeDecodeError:
+        return 400, b"the path is not UTF-8; encode the id as UTF-8 before percent-encoding it\n"
+
     match method, path.split("/")[1:]:
         case b"PUT", ["orders", order_id] if order_id and body:
             await orders.accept(order_id, body)  # Store the order before confirming it.
