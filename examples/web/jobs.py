@@ -9,30 +9,55 @@ from barnacle_trio import Atom, Node, aio
 from .database import Database, DatabaseUnavailable
 
 logger = logging.getLogger(__name__)
-Job = Callable[[Database], Awaitable[None]]
+Job = Callable[[], Awaitable[None]]
 
 
 async def run_job(node: Node, database: Database, name: str, period: int, job: Job) -> None:
     """Run `job` at most once in each period of `period` seconds, until cancelled."""
+    job_task = asyncio.current_task()
 
     async def run_each_period() -> None:
         while True:
             start = int(time.time()) // period * period
-            if await claim(database, name, start):
-                logger.info("job %s runs for the period %d", name, start)
-                async with asyncio.timeout(period):
-                    await job(database)
+            # No instance repeats a claimed period. So the run has a task of its own, which
+            # continues if this instance loses the singleton to a second owner.
+            run = runs.create_task(run_once(database, name, start, period, job))
+            try:
+                if not await asyncio.shield(run):
+                    return  # Release the singleton, so that a healthy instance can take over.
+            finally:
+                # Only a shutdown cancels the run. The next owner must wait for its cleanup.
+                if job_task and job_task.cancelling():
+                    run.cancel()
+                    await asyncio.wait([run])  # noqa: ASYNC102 - a rule for Trio
             await asyncio.sleep(start + period - time.time())
 
-    while True:
-        # An exception releases the name, so an instance that can reach the database takes over.
-        try:
-            await node.run_singleton(Atom(name), aio.in_asyncio(run_each_period))
-        except DatabaseUnavailable as error:
-            logger.warning("job %s failed: %r", name, error)
-        except Exception:  # If this ended the task, one bad row could stop each instance in turn.
-            logger.exception("job %s failed, or took longer than %d s", name, period)
-        await asyncio.sleep(1)
+    async with asyncio.TaskGroup() as runs:
+        while True:
+            try:
+                await node.run_singleton(Atom(name), aio.in_asyncio(run_each_period))
+            except Exception:
+                logger.exception("job %s failed", name)
+            await asyncio.sleep(1)
+
+
+async def run_once(database: Database, name: str, start: int, period: int, job: Job) -> bool:
+    """Claim the period and run `job`, unless it is already claimed. Return False after an error."""
+    try:
+        if await claim(database, name, start):
+            logger.info("job %s runs for the period %d", name, start)
+            async with asyncio.timeout(period):
+                await job()
+        return True
+    except asyncio.CancelledError:
+        logger.warning("job %s was interrupted, and may leave period %d unfinished", name, start)
+        raise
+    except DatabaseUnavailable as error:
+        logger.warning("job %s failed: %r", name, error)
+    except BaseException:  # noqa: ASYNC103 - a rule for Trio
+        # Catch even `sys.exit()`. Otherwise, one bad row could stop each instance in turn.
+        logger.exception("job %s failed, or took longer than %d s", name, period)
+    return False
 
 
 async def claim(database: Database, name: str, start: int) -> bool:

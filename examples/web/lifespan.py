@@ -31,6 +31,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
     strategy = postgres(url, channel="web")
     database = Database(url)
     stopping = asyncio.Event()
+    started: list[asyncio.Task[None]] = []
 
     async with (
         database.pool,
@@ -45,18 +46,28 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
         total = prices.total.implement(partial(prices.compute_total, database))
 
         def start(work: Awaitable[None]) -> asyncio.Task[None]:
-            return tasks.create_task(run_or_shut_down(work, stopping))
+            task = tasks.create_task(run_or_shut_down(work, stopping))
+            started.append(task)
+            return task
 
-        jobs = [start(run_job(node, database, *job)) for job in JOBS]
-        services = [start(node.serve(total)), start(cache.follow(messages))]
+        jobs = [
+            start(run_job(node, database, name, period, partial(job, database, cache)))
+            for name, period, job in JOBS
+        ]
+        start(node.serve(total))
+        start(cache.follow(messages))
 
         yield {"node": node, "database": database, "cache": cache}
 
         stopping.set()  # Uvicorn has finished its requests by now.
         for task in jobs:  # 1. Stop the tasks that may call other instances.
             task.cancel()
+        # The drain would close the node during the cleanup of a run that has outlived its
+        # singleton. So wait first, but with a limit, or a slow cleanup could prevent the drain.
+        if jobs:
+            await asyncio.wait(jobs, timeout=CALL_TIMEOUT)
         await barnacle.drain(grace=CALL_TIMEOUT)  # 2. Answer their calls, and leave.
-        for task in services:  # 3. Stop everything else.
+        for task in started:  # 3. Stop everything else.
             task.cancel()
 
 

@@ -3,6 +3,7 @@
 import logging
 
 from barnacle_trio import remote
+from .cache import Cache
 from .database import Database
 
 logger = logging.getLogger(__name__)
@@ -34,5 +35,5 @@ async def compute_total(database: Database) -> int:
     return int(cents)
 
 
-async def report(database: Database) -> None:
+async def report(database: Database, cache: Cache) -> None:
     logger.info("the prices add up to %d cents", await compute_total(database))

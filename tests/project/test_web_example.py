@@ -9,6 +9,7 @@ import re
 import signal
 import sys
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import psutil
@@ -20,10 +21,18 @@ from tests.lab.network import open_lan
 from tests.support.cli_lab import environ
 from tests.support.platforms import is_root, needs_posix
 from tests.support.ports import free_port
-from tests.support.postgres_server import PASSWORD, find_program, postgres_cluster
+from tests.support.postgres_server import PASSWORD, find_program
 from tests.support.process import run_program, until
 from tests.support.programs import require_program
-from tests.support.web_service import EXAMPLE, NAMES, PERIOD, copy_example, open_service
+from tests.support.web_service import (
+    EXAMPLE,
+    NAMES,
+    PERIOD,
+    copy_example,
+    open_service,
+    run_unit_test,
+    running_database,
+)
 
 pytestmark = [pytest.mark.slow, needs_posix("uvicorn's graceful shutdown on SIGTERM")]
 
@@ -248,27 +257,9 @@ async def cut_the_instances_from_each_other(service, lan):
 
 
 @pytest.fixture
-async def database():
-    with postgres_cluster() as server:
-        await server.start()
-        await server.execute((EXAMPLE / "schema.sql").read_text(encoding="utf-8"))
+def database():
+    with running_database() as server:
         yield server
-
-
-UNIT_TEST_IMPORTS = """
-import asyncio, threading
-from fastapi.testclient import TestClient
-from web import cache, lifespan
-from web.app import app
-"""
-
-
-async def run_unit_test(folder, database, source):
-    copy_example(folder)
-    env = environ(DATABASE_URL=database.dsn(), BARNACLE_NAME="test@127.0.0.1")
-    command = (sys.executable, "-c", UNIT_TEST_IMPORTS + source)
-    async with run_program(*command, cwd=folder, env=env) as program:
-        return await program.end(None, 60)
 
 
 TASK_THAT_FAILS = """
@@ -349,38 +340,32 @@ async def test_time_limit_holds_between_queries(tmp_path, database):
     assert float(result.out) < UNAVAILABLE_TIMEOUT + MARGIN
 
 
-FAULTY_JOB = """
-last_run_started = threading.Event()
-
-async def fail():
-    raise RuntimeError("a bug")
-
-async def fail_in_cleanup():
-    last_run_started.set()
-    try:
-        await asyncio.sleep(100)
-    finally:
-        raise OSError("the cleanup failed")
-
-runs = [fail, asyncio.Event().wait, fail_in_cleanup]
-lifespan.JOBS = [("faulty", 2, lambda database: runs.pop(0)())]
+TASK_THAT_NEVER_ENDS = """
 with TestClient(app) as client:
-    last_run_started.wait()
-    assert client.get("/total").json() == {"cents": 0}
+    assert client.get("/live").status_code == 204
 """
 
 
-async def test_faulty_job_prevents_neither_later_runs_nor_the_shutdown(tmp_path, database):
-    result = await run_unit_test(tmp_path, database, FAULTY_JOB)
+async def test_shutdown_cancels_a_task_that_a_user_has_added(tmp_path, database):
+    copy_example(tmp_path)
+    file = tmp_path / "web/lifespan.py"
+    before, found, after = file.read_text(encoding="utf-8").partition("yield {")
+    assert found
+    added = "start(asyncio.Event().wait())\n        "
+    file.write_text(before + added + found + after, encoding="utf-8")
+
+    result = await run_unit_test(tmp_path, database, TASK_THAT_NEVER_ENDS)
     assert result.code == 0, result.err
-    assert "RuntimeError: a bug" in result.err
-    assert "job faulty failed, or took longer than 2 s" in result.err
 
 
-async def test_jobs_with_the_same_name_are_refused(tmp_path, database):
-    source = "lifespan.JOBS *= 2\nwith TestClient(app): pass"
-    result = await run_unit_test(tmp_path, database, source)
-    assert "ValueError: two of the JOBS have the same name" in result.err
+def test_folder_is_the_regular_package_that_the_fastapi_command_needs():
+    assert find_spec("examples.web").origin is not None
+
+
+def test_readme_excludes_the_psycopg_that_blocks_the_loop_during_a_cut():
+    readme = (EXAMPLE / "README.md").read_text(encoding="utf-8")
+    [oldest] = re.findall(r"'psycopg\[binary\]>=([\d.]+)'", readme)
+    assert tuple(map(int, oldest.split("."))) >= (3, 3, 7)
 
 
 @pytest.mark.skipif(is_root(), reason="the commands are for an ordinary user")

@@ -1,5 +1,6 @@
 """Run a copy of examples/web in real processes, and compare its answers with its database."""
 
+import importlib
 import itertools
 import json
 import math
@@ -9,16 +10,18 @@ import socket
 import sys
 import time
 from collections import Counter
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from runpy import run_path
 
 import trio
 
+from tests.blocking.programs import require_modules
 from tests.support.cli_lab import environ
 from tests.support.ports import free_port
 from tests.support.postgres_server import postgres_cluster
 from tests.support.process import ROOT, WAIT_TIMEOUT, run_program, until
+from tests.support.programs import require_libpq
 
 EXAMPLE = ROOT / "examples/web"
 NAMES = ["web1", "web2", "web3"]
@@ -52,6 +55,40 @@ def copy_example(folder, source=EXAMPLE, **additions):
     for module, code in additions.items():
         with (folder / "web" / f"{module}.py").open("a", encoding="utf-8") as file:
             file.write(code)
+
+
+def import_module(name):
+    """Import a module of the example, or skip the test if psycopg cannot be imported."""
+    require_libpq()
+    return importlib.import_module(f"examples.web.{name}")
+
+
+@contextmanager
+def running_database():
+    """Yield a PostgreSQL server with the example's schema. Use this outside an event loop."""
+    with postgres_cluster() as server:
+        trio.run(server.start)
+        trio.run(server.execute, (EXAMPLE / "schema.sql").read_text(encoding="utf-8"))
+        yield server
+
+
+UNIT_TEST_IMPORTS = """
+import asyncio, threading
+from fastapi.testclient import TestClient
+from web import cache, lifespan
+from web.app import app
+"""
+
+
+async def run_unit_test(folder, database, source):
+    """Run `source` beside a copy of the example, which is made unless `folder` has one."""
+    require_modules("fastapi")
+    if not (folder / "web").exists():
+        copy_example(folder)
+    env = environ(DATABASE_URL=database.dsn(), BARNACLE_NAME="test@127.0.0.1")
+    command = (sys.executable, "-c", UNIT_TEST_IMPORTS + source)
+    async with run_program(*command, cwd=folder, env=env) as program:
+        return await program.end(None, 60)
 
 
 @dataclass

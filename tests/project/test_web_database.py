@@ -1,0 +1,241 @@
+"""The connection pool of examples/web under faults, with real PostgreSQL servers."""
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+
+import pytest
+import trio
+
+from tests.aio.loops import in_loop
+from tests.lab.network import open_lan
+from tests.support.postgres_server import postgres_cluster
+from tests.support.process import run_program, until
+from tests.support.web_service import import_module, running_database
+
+pytestmark = pytest.mark.slow
+
+MAX_CONNECTIONS = 10
+READ = "SELECT FROM prices"
+WRITE = "INSERT INTO prices VALUES ('fig', 1) ON CONFLICT (item) DO UPDATE SET cents = 2"
+
+
+@pytest.fixture
+def server():
+    with running_database() as server:
+        yield server
+
+
+@pytest.fixture
+def second_server():
+    with running_database() as server:
+        yield server
+
+
+@asynccontextmanager
+async def open_database(url):
+    database = import_module("database").Database(url)
+    async with database.pool:
+        await database.pool.wait()
+        yield database
+
+
+async def succeeds(database, statement):
+    with suppress(import_module("database").DatabaseUnavailable):
+        async with database.transaction() as connection:
+            await connection.execute(statement)
+        return True
+    return False
+
+
+@asynccontextmanager
+async def hold_connections(database, count):
+    async with AsyncExitStack() as stack:
+        yield [await stack.enter_async_context(database.pool.connection()) for _ in range(count)]
+
+
+def session_pids(server):
+    """Return the process IDs of the sessions that use TCP."""
+    with server.connect() as admin:
+        query = "SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT NULL"
+        return {pid for (pid,) in admin.execute(query)}
+
+
+@contextmanager
+def frozen(*pids):
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+def new_connections_hang(server):
+    """Freeze the process that accepts connections. Existing sessions keep working."""
+    return frozen(int((server.folder / "data/postmaster.pid").read_bytes().split()[0]))
+
+
+async def make_read_only(server, database):
+    with server.connect() as admin:
+        admin.execute("ALTER SYSTEM SET default_transaction_read_only = on")
+        admin.execute("SELECT pg_reload_conf()")
+
+    async with hold_connections(database, database.pool.min_size) as connections:
+        for connection in connections:  # Each session reads the setting in its own time.
+            while connection.info.parameter_status("default_transaction_read_only") != "on":
+                await connection.execute("SELECT 1")
+                await connection.commit()
+
+
+@in_loop
+async def test_cancellation_while_a_connection_is_returned_does_not_lose_it(server):
+    async def finish_while_another_task_starts_to_wait():
+        async with database.transaction() as connection:
+            await connection.commit()  # Leaving the block then waits only for the pool.
+            waiter.append(asyncio.create_task(succeeds(database, READ)))
+            # On Python 3.11, the waiter now holds a lock that the pool needs to pass it the
+            # connection. The cancellation is raised at the next wait.
+            await asyncio.sleep(0)
+            asyncio.current_task().cancel()
+
+    waiter = []
+    async with open_database(server.dsn()) as database:
+        async with hold_connections(database, MAX_CONNECTIONS - 1):
+            await asyncio.wait([asyncio.create_task(finish_while_another_task_starts_to_wait())])
+            assert await waiter[0]
+
+        async with hold_connections(database, MAX_CONNECTIONS) as connections:
+            assert len(connections) == MAX_CONNECTIONS
+
+
+@in_loop
+async def test_hanging_reconnects_do_not_hold_up_a_working_connection(server):
+    async with open_database(server.dsn()) as database:
+        connections = [await database.pool.getconn() for _ in range(MAX_CONNECTIONS)]
+        with new_connections_hang(server):
+            for connection in connections[1:]:
+                await connection.close()
+            for connection in reversed(connections):
+                await database.pool.putconn(connection)
+
+            assert [await succeeds(database, READ) for _ in range(3)] == [True] * 3
+
+
+@in_loop
+async def test_failover_fails_only_one_transaction(server):
+    async with open_database(server.dsn()) as database:
+        # As after a failover, the old sessions never answer, and new connections work.
+        with frozen(*session_pids(server)):
+            assert not await succeeds(database, READ)
+            assert await succeeds(database, READ)
+
+
+@in_loop
+async def test_cancelled_check_of_a_healthy_connection_does_not_drain_the_pool(server):
+    async with open_database(server.dsn()) as database:
+        before = session_pids(server)
+        with frozen(*before):
+            request = asyncio.create_task(succeeds(database, READ))
+            await asyncio.sleep(0.1)
+            request.cancel()
+        await asyncio.wait([request])
+
+        async with database.transaction() as connection:
+            assert connection.info.backend_pid in before
+
+
+@in_loop
+async def test_switchover_fails_only_one_write(server, second_server):
+    url = server.dsn(host="127.0.0.1,127.0.0.1", port=f"{server.port},{second_server.port}")
+    async with open_database(url) as database:
+        await make_read_only(server, database)
+        assert [await succeeds(database, WRITE) for _ in range(6)] == [False] + [True] * 5
+
+    with second_server.connect() as admin:
+        assert admin.execute("SELECT item FROM prices").fetchall() == [("fig",)]
+
+
+@in_loop
+async def test_switchover_passes_a_host_that_does_not_answer(server, second_server):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        ports = f"{server.port},{silent.getsockname()[1]},{second_server.port}"
+        url = server.dsn(host="127.0.0.1,127.0.0.1,127.0.0.1", port=ports)
+        async with open_database(url) as database:
+            await make_read_only(server, database)
+            assert any([await succeeds(database, WRITE) for _ in range(6)])
+
+
+@in_loop
+async def test_reads_go_on_if_the_only_server_is_read_only(server):
+    async with open_database(server.dsn()) as database:
+        await make_read_only(server, database)
+        for _ in range(MAX_CONNECTIONS):
+            assert not await succeeds(database, WRITE)
+            assert await succeeds(database, READ)
+
+
+@in_loop
+async def test_only_one_failed_write_waits_for_a_writable_server(server):
+    async with open_database(server.dsn()) as database:
+        await make_read_only(server, database)
+        with new_connections_hang(server):
+            writes = [asyncio.create_task(succeeds(database, WRITE)) for _ in range(3)]
+            _done, waiting = await asyncio.wait(writes, timeout=1.5)
+
+        assert len(waiting) == 1
+        assert not any(await asyncio.gather(*writes))
+
+
+@in_loop
+async def test_server_ends_the_slow_query_of_an_instance_that_has_stopped(server):
+    async def hold_a_lock():
+        with suppress(import_module("database").DatabaseUnavailable):
+            async with database.transaction() as connection:
+                await connection.execute("LOCK prices; SELECT pg_sleep(60)")
+
+    async with open_database(server.dsn()) as database, asyncio.TaskGroup() as tasks:
+        tasks.create_task(hold_a_lock())
+        with server.connect() as admin:
+            sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+            while not admin.execute(sleeping).fetchall():  # noqa: ASYNC110 - it polls a server
+                await asyncio.sleep(0.01)
+
+            # This blocks the event loop, so the instance cannot cancel its query.
+            admin.execute("SET lock_timeout = '10s'")
+            assert admin.execute(WRITE).rowcount == 1
+
+
+IDLE_POOL = """
+import asyncio, sys
+from examples.web.database import Database
+
+async def main():
+    async with Database(sys.argv[1]).pool as pool:
+        await pool.wait()
+        print("idle", flush=True)
+        await asyncio.to_thread(input)
+        await pool.check()
+        print("lost", pool.get_stats().get("connections_lost", 0), flush=True)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.needs_hosts
+async def test_short_cut_leaves_no_session_of_an_idle_pool_behind():
+    with open_lan(["web", "database"]) as lan, postgres_cluster() as server:
+        await server.start(host=lan["database"])
+        url = server.dsn(host=lan["database"].address)
+        async with run_program(*lan["web"].command(sys.executable, "-c", IDLE_POOL, url)) as web:
+            await web.line("idle")
+            with lan.cut(("web", "database"), ("database", "web")):
+                await trio.sleep(7)
+            await web.write("\n")
+            assert (await web.end(None)).out.endswith("lost 0\n")
+
+        await until(lambda: not session_pids(server))
