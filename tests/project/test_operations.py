@@ -1,5 +1,7 @@
 """Follow docs/guides/operations.md, with real workers. Docker and systemd do not run here."""
 
+import asyncio
+import itertools
 import re
 import shlex
 import subprocess
@@ -44,11 +46,16 @@ async def refresh_cache():
 """
 FAILING_REFRESH = """
 errors = [OSError("the database is down")] * 5
+is_first = True
 
 async def refresh_cache():
-    if errors:
+    global is_first
+    if is_first:
+        is_first = False
+    elif errors:
         raise errors.pop()
-    print("refreshed", flush=True)
+    else:
+        print("refreshed", flush=True)
 """
 FORWARDER = """
 import sys, trio
@@ -182,6 +189,49 @@ async def test_periodic_task_outlasts_an_outage(tmp_path):
         await worker.line("refreshed")
         result = await worker.end()
     assert (result.code, result.err.count("OSError: the database is down")) == (0, 5)
+
+
+def periodic_lifespan(refresh_cache):
+    """Return the lifespan of the page's periodic task, with a short period and timeout."""
+    [text] = [text for text in texts("py") if "def refresh_regularly" in text]
+    text = text.replace("sleep(60)", "sleep(0.01)").replace("timeout(30)", "timeout(0.1)")
+    namespace = {}
+    exec(RECIPE_PRELUDE + text, namespace)  # noqa: S102
+    namespace["refresh_cache"] = refresh_cache
+    return namespace["lifespan"]()
+
+
+def test_periodic_task_refreshes_before_the_worker_serves():
+    cache = {}
+
+    async def refresh_cache():
+        await asyncio.sleep(0)
+        cache["fig"] = 100
+
+    async def main():
+        async with periodic_lifespan(refresh_cache):
+            return dict(cache)
+
+    assert asyncio.run(main()) == {"fig": 100}
+
+
+def test_periodic_task_logs_a_hung_refresh_and_continues(caplog):
+    attempts = itertools.count(1)
+    continued = asyncio.Event()
+
+    async def refresh_cache():
+        attempt = next(attempts)
+        if attempt == 2:
+            await asyncio.Event().wait()
+        elif attempt == 3:
+            continued.set()
+
+    async def main():
+        async with periodic_lifespan(refresh_cache):
+            await asyncio.wait_for(continued.wait(), 10)
+
+    asyncio.run(main())
+    assert [record.exc_info[0] for record in caplog.records] == [TimeoutError]
 
 
 @pytest.mark.needs_hosts
