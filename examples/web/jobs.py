@@ -26,7 +26,7 @@ async def run_job(node: Node, database: Database, name: str, period: int, job: J
                 if not await asyncio.shield(run):
                     return  # Release the singleton, so that a healthy instance can take over.
             finally:
-                # Only a shutdown cancels the run. The next owner must wait for its cleanup.
+                # If `run_job` itself is cancelled, end the run before another instance takes over.
                 if job_task and job_task.cancelling():
                     run.cancel()
                     await asyncio.wait([run])  # noqa: ASYNC102 - a rule for Trio
@@ -36,7 +36,7 @@ async def run_job(node: Node, database: Database, name: str, period: int, job: J
         while True:
             try:
                 await node.run_singleton(Atom(name), aio.in_asyncio(run_each_period))
-            except Exception:
+            except Exception:  # For example, the run has cancelled itself.
                 logger.exception("job %s failed", name)
             await asyncio.sleep(1)
 

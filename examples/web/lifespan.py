@@ -62,12 +62,12 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
         stopping.set()  # Uvicorn has finished its requests by now.
         for task in jobs:  # 1. Stop the tasks that may call other instances.
             task.cancel()
-        # The drain would close the node during the cleanup of a run that has outlived its
-        # singleton. So wait first, but with a limit, or a slow cleanup could prevent the drain.
+        # The drain waits for a run's cleanup, unless a second owner has taken over during the run.
+        # So give that cleanup a moment to use the node. A long wait would delay the drain.
         if jobs:
-            await asyncio.wait(jobs, timeout=CALL_TIMEOUT)
+            await asyncio.wait(jobs, timeout=1)
         await barnacle.drain(grace=CALL_TIMEOUT)  # 2. Answer their calls, and leave.
-        for task in started:  # 3. Stop everything else.
+        for task in set(started) - set(jobs):  # 3. Stop everything else.
             task.cancel()
 
 

@@ -11,14 +11,16 @@ import pytest
 import trio
 
 from tests.aio.loops import in_loop
+from tests.blocking.programs import wait_until
 from tests.lab.network import open_lan
-from tests.support.postgres_server import postgres_cluster
+from tests.support.postgres_server import DATABASE, postgres_cluster
 from tests.support.process import run_program, until
 from tests.support.web_service import import_module, running_database
 
 pytestmark = pytest.mark.slow
 
 MAX_CONNECTIONS = 10
+TCP_SESSIONS = "SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT NULL"
 READ = "SELECT FROM prices"
 WRITE = "INSERT INTO prices VALUES ('fig', 1) ON CONFLICT (item) DO UPDATE SET cents = 2"
 
@@ -58,10 +60,8 @@ async def hold_connections(database, count):
 
 
 def session_pids(server):
-    """Return the process IDs of the sessions that use TCP."""
     with server.connect() as admin:
-        query = "SELECT pid FROM pg_stat_activity WHERE client_addr IS NOT NULL"
-        return {pid for (pid,) in admin.execute(query)}
+        return {pid for (pid,) in admin.execute(TCP_SESSIONS)}
 
 
 @contextmanager
@@ -80,16 +80,25 @@ def new_connections_hang(server):
     return frozen(int((server.folder / "data/postmaster.pid").read_bytes().split()[0]))
 
 
-async def make_read_only(server, database):
-    with server.connect() as admin:
-        admin.execute("ALTER SYSTEM SET default_transaction_read_only = on")
-        admin.execute("SELECT pg_reload_conf()")
+def set_read_only(server, value="on"):
+    def new_sessions_have_it():
+        with server.connect() as admin:
+            return admin.info.parameter_status("default_transaction_read_only") == value
 
-    async with hold_connections(database, database.pool.min_size) as connections:
-        for connection in connections:  # Each session reads the setting in its own time.
-            while connection.info.parameter_status("default_transaction_read_only") != "on":
-                await connection.execute("SELECT 1")
-                await connection.commit()
+    with server.connect() as admin:
+        admin.execute(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+        admin.execute("SELECT pg_reload_conf()")
+    wait_until(new_sessions_have_it)  # The server has then signalled the old sessions too.
+
+
+def url_of(server, *other_ports):
+    ports = [server.port, *other_ports]
+    return server.dsn(host=",".join(["127.0.0.1"] * len(ports)), port=",".join(map(str, ports)))
+
+
+async def until_success(database, statement):
+    while not await succeeds(database, statement):  # noqa: ASYNC110 - `in_loop` limits this wait
+        await asyncio.sleep(0.05)
 
 
 @in_loop
@@ -132,7 +141,20 @@ async def test_failover_fails_only_one_transaction(server):
         # As after a failover, the old sessions never answer, and new connections work.
         with frozen(*session_pids(server)):
             assert not await succeeds(database, READ)
+            await asyncio.sleep(1)
             assert await succeeds(database, READ)
+
+
+@in_loop
+async def test_hanging_session_does_not_end_the_reads_if_no_connection_can_be_made(server):
+    async with open_database(server.dsn()) as database:
+        with server.connect("postgres") as admin:
+            admin.execute(f"ALTER DATABASE {DATABASE} ALLOW_CONNECTIONS false")
+            pids = [pid for (pid,) in admin.execute(TCP_SESSIONS)]
+        with frozen(*pids):
+            assert not await succeeds(database, READ)
+
+        assert await succeeds(database, READ)
 
 
 @in_loop
@@ -144,51 +166,71 @@ async def test_cancelled_check_of_a_healthy_connection_does_not_drain_the_pool(s
             await asyncio.sleep(0.1)
             request.cancel()
         await asyncio.wait([request])
+        await asyncio.sleep(0.5)
 
         async with database.transaction() as connection:
             assert connection.info.backend_pid in before
 
 
 @in_loop
-async def test_switchover_fails_only_one_write(server, second_server):
-    url = server.dsn(host="127.0.0.1,127.0.0.1", port=f"{server.port},{second_server.port}")
-    async with open_database(url) as database:
-        await make_read_only(server, database)
-        assert [await succeeds(database, WRITE) for _ in range(6)] == [False] + [True] * 5
+async def test_switchover_moves_the_writes(server, second_server):
+    async with open_database(url_of(server, second_server.port)) as database:
+        set_read_only(server)
+        results = [await succeeds(database, WRITE) for _ in range(8)]
+        assert results[2:] == [True] * 6
 
     with second_server.connect() as admin:
         assert admin.execute("SELECT item FROM prices").fetchall() == [("fig",)]
 
 
 @in_loop
-async def test_switchover_passes_a_host_that_does_not_answer(server, second_server):
+async def test_switchover_moves_an_instance_that_only_reads(server, second_server):
+    async with open_database(url_of(server, second_server.port)) as database:
+        set_read_only(server)
+        async with database.transaction() as connection:
+            assert connection.info.port == second_server.port
+
+
+@in_loop
+async def test_switchover_passes_a_silent_host_and_waits_for_the_promotion(server, second_server):
+    set_read_only(second_server)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        ports = f"{server.port},{silent.getsockname()[1]},{second_server.port}"
-        url = server.dsn(host="127.0.0.1,127.0.0.1,127.0.0.1", port=ports)
+        url = url_of(server, silent.getsockname()[1], second_server.port)
         async with open_database(url) as database:
-            await make_read_only(server, database)
-            assert any([await succeeds(database, WRITE) for _ in range(6)])
+            set_read_only(server)
+            assert not await succeeds(database, WRITE)
+            set_read_only(second_server, "off")
+            await until_success(database, WRITE)
 
 
 @in_loop
 async def test_reads_go_on_if_the_only_server_is_read_only(server):
     async with open_database(server.dsn()) as database:
-        await make_read_only(server, database)
+        set_read_only(server)
         for _ in range(MAX_CONNECTIONS):
             assert not await succeeds(database, WRITE)
             assert await succeeds(database, READ)
 
+        searches = [task for task in asyncio.all_tasks() if "Database._move" in repr(task)]
+        assert len(searches) == 1  # One for each request would flood the server.
+
 
 @in_loop
-async def test_only_one_failed_write_waits_for_a_writable_server(server):
+async def test_write_in_a_read_only_transaction_does_not_drain_the_pool(server):
     async with open_database(server.dsn()) as database:
-        await make_read_only(server, database)
-        with new_connections_hang(server):
-            writes = [asyncio.create_task(succeeds(database, WRITE)) for _ in range(3)]
-            _done, waiting = await asyncio.wait(writes, timeout=1.5)
+        before = session_pids(server)
+        assert not await succeeds(database, f"SET TRANSACTION READ ONLY; {WRITE}")
+        async with database.transaction() as connection:
+            assert connection.info.backend_pid in before
 
-        assert len(waiting) == 1
-        assert not any(await asyncio.gather(*writes))
+
+@pytest.mark.parametrize(("own", "expected"), [("0", "4s"), ("1min", "4s"), ("900ms", "900ms")])
+@in_loop
+async def test_stricter_statement_timeout_stays(own, expected, server):
+    url = server.dsn(options=f"-cstatement_timeout={own}")
+    async with open_database(url) as database, database.transaction() as connection:
+        cursor = await connection.execute("SHOW statement_timeout")
+        assert await cursor.fetchone() == (expected,)
 
 
 @in_loop

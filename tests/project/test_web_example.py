@@ -340,22 +340,29 @@ async def test_time_limit_holds_between_queries(tmp_path, database):
     assert float(result.out) < UNAVAILABLE_TIMEOUT + MARGIN
 
 
-TASK_THAT_NEVER_ENDS = """
+ADDED_TASKS = """
+async def work(name, cleanup_seconds):
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(cleanup_seconds)
+        print(name, "has cleaned up")
+
+lifespan.work = work
 with TestClient(app) as client:
     assert client.get("/live").status_code == 204
 """
 
 
-async def test_shutdown_cancels_a_task_that_a_user_has_added(tmp_path, database):
+async def test_shutdown_cancels_each_added_task_once(tmp_path, database):
     copy_example(tmp_path)
     file = tmp_path / "web/lifespan.py"
-    before, found, after = file.read_text(encoding="utf-8").partition("yield {")
-    assert found
-    added = "start(asyncio.Event().wait())\n        "
-    file.write_text(before + added + found + after, encoding="utf-8")
+    added = 'start(work("service", 0)); jobs.append(start(work("caller", 2))); yield {'
+    file.write_text(file.read_text(encoding="utf-8").replace("yield {", added), encoding="utf-8")
 
-    result = await run_unit_test(tmp_path, database, TASK_THAT_NEVER_ENDS)
+    result = await run_unit_test(tmp_path, database, ADDED_TASKS)
     assert result.code == 0, result.err
+    assert sorted(result.out.splitlines()) == ["caller has cleaned up", "service has cleaned up"]
 
 
 def test_folder_is_the_regular_package_that_the_fastapi_command_needs():

@@ -111,7 +111,7 @@ async def job(database, cache):
         began.set()
         await asyncio.Event().wait()
     finally:
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(0.3)
         async with cache.changing("prices", "fig"):
             pass
         print("cleaned up")
@@ -146,17 +146,18 @@ async def job(database, cache):
         began.set()
         await asyncio.Event().wait()
     finally:
-        await asyncio.sleep(2)
+        await asyncio.sleep(3)
+        async with cache.changing("prices", "fig"):
+            pass
         print("cleaned up", file=sys.stderr)
 
-lifespan.CALL_TIMEOUT = 0.1
 lifespan.JOBS = [("daily", 10**10, job)]
 with TestClient(app):
     assert began.wait(30)
 """
 
 
-async def test_slow_cleanup_does_not_prevent_the_drain(tmp_path, database):
+async def test_drain_starts_during_a_slow_cleanup_and_waits_for_it(tmp_path, database):
     result = await run_unit_test(tmp_path, database, CLEANUP_THAT_OUTLASTS_THE_WAIT)
     assert result.code == 0, result.err
     assert result.err.index("draining") < result.err.index("cleaned up")
