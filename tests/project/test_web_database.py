@@ -154,18 +154,20 @@ async def test_hanging_session_does_not_end_the_reads_if_no_connection_can_be_ma
         with frozen(*pids):
             assert not await succeeds(database, READ)
 
+        await asyncio.sleep(0.5)
         assert await succeeds(database, READ)
 
 
 @in_loop
-async def test_cancelled_check_of_a_healthy_connection_does_not_drain_the_pool(server):
+async def test_short_timeout_of_a_caller_does_not_drain_the_pool(server):
     async with open_database(server.dsn()) as database:
         before = session_pids(server)
         with frozen(*before):
             request = asyncio.create_task(succeeds(database, READ))
-            await asyncio.sleep(0.1)
-            request.cancel()
-        await asyncio.wait([request])
+            for _ in range(2):  # Like AnyIO, also cancel psycopg's wait for the server.
+                await asyncio.sleep(0.1)
+                request.cancel()
+            await asyncio.wait([request])
         await asyncio.sleep(0.5)
 
         async with database.transaction() as connection:
@@ -185,10 +187,13 @@ async def test_switchover_moves_the_writes(server, second_server):
 
 @in_loop
 async def test_switchover_moves_an_instance_that_only_reads(server, second_server):
+    async def read():
+        async with database.transaction() as connection:
+            return connection.info.port
+
     async with open_database(url_of(server, second_server.port)) as database:
         set_read_only(server)
-        async with database.transaction() as connection:
-            assert connection.info.port == second_server.port
+        assert await asyncio.gather(*(read() for _ in range(4))) == [second_server.port] * 4
 
 
 @in_loop
@@ -213,6 +218,24 @@ async def test_reads_go_on_if_the_only_server_is_read_only(server):
 
         searches = [task for task in asyncio.all_tasks() if "Database._move" in repr(task)]
         assert len(searches) == 1  # One for each request would flood the server.
+
+
+@in_loop
+async def test_server_that_becomes_writable_again_keeps_its_connections(server):
+    async with open_database(server.dsn()) as database:
+        before = session_pids(server)
+        set_read_only(server)
+        assert not await succeeds(database, WRITE)
+        await asyncio.sleep(0.3)  # This is between two attempts to find a writable server.
+
+        set_read_only(server, "off")
+        with new_connections_hang(server):  # Each connection learns of the change first.
+            for _ in range(2 * len(before)):
+                assert await succeeds(database, WRITE)
+
+        await asyncio.sleep(1.5)
+        async with database.transaction() as connection:
+            assert connection.info.backend_pid in before
 
 
 @in_loop
