@@ -86,6 +86,12 @@ async def call(
     async with open_cluster(
         peer, connection, connect_timeout=connect_timeout, max_message=max_message
     ) as local:
+        if peer is not None and trio.current_time() >= deadline:  # The node may be healthy.
+            raise CommandError(
+                f"the connection to {peer} opened only after the timeout of {timeout:g} s: "
+                "check this machine's name servers, or pass a longer --timeout"
+            )
+
         lookup_deadline = deadline if connect_timeout else trio.current_time() + LOOKUP_TIMEOUT
         served = await _find_served(local, [plain, stream], peer, lookup_deadline)
         try:

@@ -6,6 +6,7 @@ import socket
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -90,23 +91,33 @@ async def test_doctor_does_not_wait_again_after_a_fake_probe(lab, monkeypatch):
             await _doctor.doctor(NodeName("frozen@127.0.0.1"), connection=connection, timeout=3600)
 
 
-async def probe_fake_node(lab, monkeypatch, *, dial_seconds, thaws_after=math.inf):
-    """Choose a host within 10 s, for a frozen node whose dials fail after ``dial_seconds``."""
+async def probe_fake_node(
+    lab, monkeypatch, *, dial_seconds, thaws_after=math.inf, lookup_seconds=0
+):
+    """Choose a host within 10 s, for a frozen node whose dials fail after ``dial_seconds``.
+
+    Each of the two lookups before the probe takes ``lookup_seconds``.
+    """
     thaws_at = trio.current_time() + thaws_after
 
-    async def connect(_peer):
+    def open_fake_node(*_arguments, connect_timeout, **_options):
+        # Like a TLS handshake, a dial gets a fraction of the node's timeout.
+        return nullcontext(Mock(connect=partial(connect, dial_seconds * connect_timeout / 10)))
+
+    async def connect(seconds, _peer):
         with trio.move_on_at(thaws_at):
-            await trio.sleep(dial_seconds)
+            await trio.sleep(seconds)
             raise PeerUnreachable("it may be frozen")
 
     async def choose_local_host(host, tls=None):
-        await trio.lowlevel.checkpoint()
+        await trio.sleep(lookup_seconds)
         return host if tls is None else "ops.example"
 
     monkeypatch.setattr(_options, "choose_local_host", choose_local_host)
     monkeypatch.setattr(_options, "reserve_basename", lambda prefix: f"{prefix}1")
-    monkeypatch.setattr(_options, "open_node", lambda *_, **__: nullcontext(Mock(connect=connect)))
-    return await ConnectOptions().choose_host(NodeName("w@127.0.0.1"), lab.options(), COOKIE, 10)
+    monkeypatch.setattr(_options, "open_node", open_fake_node)
+    peer = NodeName("w@shop.example")
+    return await ConnectOptions().choose_host(peer, lab.options(), COOKIE, 10, includes_lookup=True)
 
 
 async def test_slow_probe_of_a_fake_node_shortens_the_timeout(lab, monkeypatch, autojump_clock):
@@ -116,6 +127,16 @@ async def test_slow_probe_of_a_fake_node_shortens_the_timeout(lab, monkeypatch, 
 async def test_probe_finds_a_fake_node_that_thaws_late(lab, monkeypatch, autojump_clock):
     chosen = await probe_fake_node(lab, monkeypatch, dial_seconds=7, thaws_after=8)
     assert chosen == ("ops.example", 2)
+
+
+async def test_slow_lookup_does_not_make_a_fake_probe_give_up(lab, monkeypatch, autojump_clock):
+    chosen = await probe_fake_node(lab, monkeypatch, lookup_seconds=3, dial_seconds=3)
+    assert chosen == ("ops.example", 1)  # The node may still start in the last second.
+
+
+async def test_probe_after_a_slow_lookup_waits_for_a_fake_node(lab, monkeypatch, autojump_clock):
+    await probe_fake_node(lab, monkeypatch, lookup_seconds=2.5, dial_seconds=7, thaws_after=9)
+    assert trio.current_time() == 9  # Only the node's reply can show that it refuses the name.
 
 
 async def test_probe_of_a_fake_node_fails_at_its_timeout(lab, monkeypatch, autojump_clock):
