@@ -75,5 +75,7 @@ async def respond_rejected(request: Request, error: Exception) -> JSONResponse:
 @app.exception_handler(RemoteError)
 @app.exception_handler(TimeoutError)
 async def respond_unavailable(request: Request, error: Exception) -> JSONResponse:
-    logger.warning("%s %r failed: %r", request.method, request.url.path, error)
+    # The repr of a `RemoteError` lacks the instance's name, and can show the arguments of a call.
+    reason = f"{type(error).__name__}: {error}"
+    logger.warning("%s %r failed: %r", request.method, request.url.path, reason)
     return JSONResponse({"detail": "try again later"}, 503)

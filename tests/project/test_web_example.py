@@ -317,6 +317,53 @@ async def test_write_to_a_read_only_database_gets_a_503(tmp_path, database):
     assert result.code == 0, result.err
 
 
+FAILURE_WITH_A_FORGED_LINE = """
+from web import prices
+
+async def compute_total(database):
+    raise ValueError("bad row\\nERROR forged\\x1b[2J %s")
+
+lifespan.JOBS.clear()
+prices.compute_total = compute_total
+with TestClient(app) as client:
+    assert client.get("/total").status_code == 503
+"""
+
+
+async def test_remote_failure_is_logged_as_one_line_with_its_instance(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, FAILURE_WITH_A_FORGED_LINE)
+    assert result.code == 0, result.err
+    [line] = [line for line in result.err.splitlines() if "WARNING web.app" in line]
+    assert re.search(r"RemoteError: ValueError: bad row.+forged.+ %s \(at test@127.0.0.1\)", line)
+    assert line.isprintable()
+
+
+FAILURES_WITH_PRIVATE_OR_RAW_TEXT = """
+from barnacle_trio import Atom, RemoteError
+from web.database import DatabaseUnavailable
+
+@app.get("/erlang")
+async def fail_like_an_erlang_call() -> None:
+    stack = [(Atom("shop"), Atom("login"), [b"secret"], [])]
+    raise RemoteError("error", Atom("undef"), stack, node="erl@127.0.0.1")
+
+@app.get("/database")
+async def fail_like_the_database() -> None:
+    raise DatabaseUnavailable("refused\\nIs the server running?")
+
+with TestClient(app) as client:
+    assert client.get("/erlang").status_code == client.get("/database").status_code == 503
+"""
+
+
+async def test_log_of_fake_failures_has_no_arguments_or_line_breaks(tmp_path, database):
+    result = await run_unit_test(tmp_path, database, FAILURES_WITH_PRIVATE_OR_RAW_TEXT)
+    assert result.code == 0, result.err
+    assert "undef: shop:login/1 (at erl@127.0.0.1)" in result.err
+    assert "secret" not in result.err
+    assert r"DatabaseUnavailable: refused\nIs the server running?" in result.err
+
+
 SESSION_THAT_FREEZES_BETWEEN_QUERIES = """
 import os, signal, time
 from fastapi import Request
