@@ -5,7 +5,9 @@ import os
 import signal
 import socket
 import sys
+import time
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -209,12 +211,23 @@ async def test_switchover_passes_a_silent_host_and_waits_for_the_promotion(serve
 
 
 @in_loop
-async def test_reads_go_on_if_the_only_server_is_read_only(server):
+async def test_reads_go_on_if_the_only_server_is_read_only(server, monkeypatch):
+    module = import_module("database")
+    connect = Mock(wraps=module.AsyncConnection.connect)
+    monkeypatch.setattr(module, "AsyncConnection", Mock(connect=connect))  # Only `_move` uses it.
+
     async with open_database(server.dsn()) as database:
         set_read_only(server)
+        read_only_since = time.monotonic()
+        read_seconds = []
         for _ in range(MAX_CONNECTIONS):
             assert not await succeeds(database, WRITE)
+            started_at = time.monotonic()
             assert await succeeds(database, READ)
+            read_seconds.append(time.monotonic() - started_at)
+
+        assert min(read_seconds) < 1, "each read waited for a writable server"
+        assert 1 <= connect.call_count <= 1 + time.monotonic() - read_only_since  # one a second
 
         searches = [task for task in asyncio.all_tasks() if "Database._move" in repr(task)]
         assert len(searches) == 1  # One for each request would flood the server.
