@@ -138,6 +138,25 @@ async def test_invalid_or_cancelled_drain_can_be_repeated(autojump_clock):
         assert not peer.nodes.value
 
 
+async def test_only_the_node_can_drain_after_a_shutdown(autojump_clock):
+    seen = []
+    async with (
+        open_memory_nodes(A, B) as (node, peer),
+        open_barnacle(ScriptedStrategy([B]), node) as barnacle,
+    ):
+        await barnacle.wait_for_nodes(1)
+        await barnacle.shutdown()
+        with pytest.raises(trio.ClosedResourceError):
+            await barnacle.drain()
+        await trio.sleep(1)
+        assert peer.nodes.value == {A}
+
+        peer.subscribe(seen.append)
+        await node.drain()
+        await trio.sleep(1)
+        assert [(type(change), change.reason) for change in seen] == [(PeerDown, "left")]
+
+
 async def test_drain_affects_other_barnacles(autojump_clock):
     network = MemoryNetwork()
     recorder = EventRecorder()

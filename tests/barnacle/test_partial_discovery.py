@@ -6,7 +6,14 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from barnacle_trio import CookieRejected, DiscoveryError, merge, open_barnacle
+from barnacle_trio import (
+    CookieRejected,
+    DiscoveryError,
+    Refreshed,
+    RefreshFailed,
+    merge,
+    open_barnacle,
+)
 from barnacle_trio._barnacle import dials, plan
 from tests.support.barnacles import open_world
 
@@ -160,3 +167,15 @@ async def test_week_of_deployments_ends_like_its_first_day(autojump_clock):
             await trio.sleep(HOUR / 2)
             expected = {f"w{hour}@host"} if hour else set()
             assert {*await dials_within(world, HOUR / 2)} == missing(world) == expected
+
+
+async def test_one_failed_strategy_of_merge_is_reported_in_refreshed(autojump_clock):
+    async with open_half_broken(PEER) as world:
+        await trio.sleep(100)
+        error = world.recorder.of(Refreshed)[-1].result.discovery_error
+        assert "the source is down" in str(error)
+        assert world.recorder.of(RefreshFailed) == []
+
+        world.seeds.names = None
+        await trio.sleep(100)
+        assert world.recorder.of(RefreshFailed)
