@@ -61,17 +61,6 @@ def write(monkeypatch):
 
 
 @pytest.fixture
-def no_threads(monkeypatch):
-    """Read files in the event loop, because a mock clock would jump while a thread runs."""
-
-    async def run_sync(function, *arguments, **_options):
-        await trio.lowlevel.checkpoint()
-        return function(*arguments)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
-
-
-@pytest.fixture
 def lab(tmp_path):
     return Lab(tmp_path)
 
@@ -121,14 +110,14 @@ async def test_slow_certificate_is_not_blamed_on_a_lookup(host, lab, autojump_cl
     assert chosen == (host, 1)
 
 
-async def start_worker(nursery, tls=None):
+async def start_worker(nursery, tls=None, host=HOST):
     """Start a node that serves `nap`, and return its name."""
 
     async def serve(task_status):
         async with open_node(name, cookie=COOKIE, tls=tls, listen=("127.0.0.1", 0)) as node:
             await node.serve(nap, task_status=task_status)
 
-    name = NodeName(f"{NodeName(unique('shop')).basename}@{HOST}")
+    name = NodeName(f"{NodeName(unique('shop')).basename}@{host}")
     await nursery.start(serve)
     return name
 
@@ -158,5 +147,34 @@ async def test_slow_fake_resolver_is_not_blamed_on_the_node(mapper, nursery, ste
     name = await start_worker(nursery)
     # The dial gets a tenth of the timeout, so it succeeds shortly after the deadline.
     trio.socket.set_custom_hostname_resolver(DelayedHosts(steady_clock, 58, 3))
-    with pytest.raises(CommandError, match=f"{name} opened only after the timeout of 60 s"):
+    message = f"{name} opened only after the timeout of 60 s: .* the lookup of its host name"
+    with pytest.raises(CommandError, match=message):
         await call("nap", "0", node=name, timeout=60, connection=connect_options())
+
+
+@pytest.fixture
+def late_dial(monkeypatch, steady_clock):
+    """Let 61 s pass before a command dials, without a lookup."""
+
+    async def read_slowly(_options):
+        steady_clock.skip(61)
+        return COOKIE
+
+    monkeypatch.setattr(CookieOptions, "read", read_slowly)
+
+
+async def test_late_connection_to_an_address_is_not_blamed_on_a_lookup(
+    mapper, nursery, steady_clock, late_dial
+):
+    name = await start_worker(nursery, host="127.0.0.1")
+    with pytest.raises(CommandError, match=f"{name} opened only after the timeout") as caught:
+        await call("nap", "0", node=name, timeout=60)
+    assert str(caught.value).endswith("check whether the node or the network is slow")
+
+
+async def test_late_connection_without_a_chosen_node_names_the_function(
+    mapper, nursery, steady_clock, late_dial
+):
+    await start_worker(nursery, host="127.0.0.1")
+    with pytest.raises(CommandError, match=r"nap\(\)"):
+        await call("nap", "0", timeout=60)
