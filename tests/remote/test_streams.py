@@ -1,11 +1,12 @@
 """Remote functions that yield."""
 
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
 
-from barnacle_trio import Atom, ConversionError, ProcessDown, RemoteError, remote
+from barnacle_trio import Atom, ConversionError, NotServedError, ProcessDown, RemoteError, remote
 from tests.remote.shop import ONE, ORDER, TWO, open_cluster, read, split, tokens
 
 TOKENS_GROUP = (Atom("stream"), Atom("remote:tokens"))
@@ -135,6 +136,62 @@ async def test_stream_that_meets_a_drain_is_not_lost(autojump_clock, steps):
 async def endless() -> AsyncIterator[int]:
     yield 1
     await trio.sleep_forever()
+
+
+@remote(name="endless")
+async def endless_words() -> AsyncIterator[str]:
+    yield "one"
+
+
+@remote(name="endless")
+async def endless_as_a_result() -> int:
+    return 1
+
+
+@asynccontextmanager
+async def open_draining_worker():
+    """Yield a caller, while the drain of its only worker waits for a stream of `endless`."""
+    async with (
+        open_cluster(endless) as (caller, worker),
+        trio.open_nursery() as nursery,
+        caller.stream(endless) as items,
+    ):
+        await anext(items)
+        nursery.start_soon(worker.drain, 60)
+        await trio.sleep(1)
+        yield caller
+
+
+async def test_error_says_that_the_worker_is_draining(autojump_clock):
+    async with open_draining_worker() as caller:
+        with pytest.raises(TimeoutError, match=r": every node that serves it is draining$"):
+            await read(caller, endless.options(timeout=1))
+        with pytest.raises(NotServedError, match=rf": {ONE} is draining$"):
+            await read(caller, endless.options(node=ONE))
+
+
+async def test_error_shows_the_other_signature_of_a_draining_worker(autojump_clock):
+    async with open_draining_worker() as caller:
+        with pytest.raises(NotServedError, match=rf"{ONE} is draining; .*\[int\], but .*\[str\]"):
+            await read(caller, endless_words.options(node=ONE))
+
+
+@pytest.mark.parametrize(
+    ("served", "make_call"),
+    [
+        (endless_as_a_result, lambda node: read(node, endless.options(timeout=1))),
+        (endless, lambda node: node.run(endless_as_a_result.options(timeout=1))),
+    ],
+    ids=["stream", "run"],
+)
+async def test_drain_is_not_blamed_beside_a_worker_with_another_signature(
+    autojump_clock, served, make_call
+):
+    async with open_draining_worker() as caller, trio.open_nursery() as nursery:
+        await nursery.start(caller.serve, served)
+        with pytest.raises(TimeoutError, match=r"no connected node serves it .* but the caller"):
+            await make_call(caller)
+        nursery.cancel_scope.cancel()
 
 
 async def test_lost_connection_is_not_blamed_on_a_drain(autojump_clock):
