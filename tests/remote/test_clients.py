@@ -160,7 +160,7 @@ async def test_errors(client):
 
         with pytest.raises(RemoteError, match="ZeroDivisionError"):
             await call(client, method, functions, 0)
-        with pytest.raises(RemoteError, match=r"\(\): (result|item): expected int"):
+        with pytest.raises(RemoteError, match=r"ConversionError: .*: (result|item): expected int"):
             await call(client, method, functions, 2)
         with pytest.raises(ConversionError, match=r"\(\): argument: expected int"):
             await call(client, method, functions, "one")
