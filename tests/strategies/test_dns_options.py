@@ -85,6 +85,14 @@ async def test_unreadable_conf_counts_as_empty(server, conf, target):
     assert kind_and_hosts(await ask(by_dns("app.test"))) == FOUND
 
 
+@pytest.mark.parametrize("line", ["", "nameserver localhost", "nameserver 127.0.0.1:53"])
+async def test_conf_without_a_server_address_is_reported(line, conf, virtual_clock):
+    await trio.Path(conf).write_text(f"{line}\n")
+    async with open_scripted_dns(Server(silent=True)) as system.PORT:
+        answer = await ask(by_dns("app.test", records=["A"]))
+    assert reason(answer).startswith("app.test A: no valid name server address is configured in ")
+
+
 async def test_oversized_conf_fails(conf):
     await trio.Path(conf).write_text("#" * (system.MAX_RESOLV_CONF_BYTES + 1))
     answer = await ask(by_dns("app.test"))
@@ -287,6 +295,24 @@ async def test_unusable_server_is_skipped(first, conf, virtual_clock):
         open_scripted_dns(Server(), host="127.0.0.2", port=system.PORT),
     ):
         assert kind_and_hosts(await ask(by_dns("app", timeout=2.5))) == FOUND
+
+
+@pytest.mark.parametrize(
+    ("seconds", "round_seconds", "is_asked"), [(5, 10, True), (30, 10, False), (5, 2, False)]
+)
+@needs_loopback_addresses
+async def test_round_can_end_before_the_second_server_is_asked(
+    seconds, round_seconds, is_asked, conf, virtual_clock
+):
+    servers = "nameserver 127.0.0.1\nnameserver 127.0.0.2\n"
+    await trio.Path(conf).write_text(f"{servers}search corp\n")
+    second = Server()
+    async with (
+        open_scripted_dns(Server(silent=True)) as system.PORT,
+        open_scripted_dns(second, host="127.0.0.2", port=system.PORT),
+    ):
+        answer = await ask(by_dns("app.test", timeout=seconds), within=round_seconds)
+    assert (answer.kind == "complete", bool(second.asked)) == (is_asked, is_asked)
 
 
 @needs_loopback_addresses
