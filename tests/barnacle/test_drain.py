@@ -206,3 +206,21 @@ async def test_node_drain_ends_waiting_callers(autojump_clock):
 
         await barnacle.drain()  # The block was not cancelled, and the strategy can still leave.
         assert barnacle.status().state == "closed"
+
+
+@pytest.mark.parametrize("method", ["refresh", "pause"])
+async def test_node_drain_ends_a_call_that_waits_for_a_round(method, autojump_clock):
+    async def slow_strategy(_local):
+        with trio.CancelScope(shield=True):  # `pause` waits for a round that ignores cancellation.
+            await trio.sleep(30)
+        return []
+
+    async with (
+        open_memory_nodes(A) as (node,),
+        open_barnacle(slow_strategy, node) as barnacle,
+        trio.open_nursery() as nursery,
+    ):
+        await trio.sleep(1)
+        nursery.start_soon(node.drain, 1)
+        with pytest.raises(trio.ClosedResourceError, match="has left"):
+            await getattr(barnacle, method)()

@@ -4,7 +4,18 @@ import math
 
 import pytest
 
-from barnacle_trio import ASK, ConfigurationError, dns, dns_srv, kubernetes_dns, kubernetes_dns_srv
+from barnacle_trio import (
+    ASK,
+    ConfigurationError,
+    dns,
+    dns_srv,
+    epmd,
+    fallback,
+    kubernetes_dns,
+    kubernetes_dns_srv,
+    open_barnacle,
+    remember,
+)
 from tests.support.dns_server import free_dns_port, open_dns_server, resolver_for
 from tests.support.strategies import ask, kind_and_hosts, kind_and_nodes, reason
 
@@ -80,6 +91,26 @@ async def test_nodata_nxdomain_and_failure_differ(server, make):
     kind, _, refused = await of("app.example")
     assert kind == "failed"
     assert "REFUSED" in refused
+
+
+async def test_new_node_discovers_only_the_seed_during_an_outage(server, network, tmp_path):
+    seed, other = "app@10.0.0.7", "app@10.0.0.8"
+    remembered = remember(dns("app.test", resolver=to(server)), tmp_path / "nodes.json")
+    await server.set_lines("server=/app.test/#")  # With no upstream server, dnsmasq then refuses.
+    async with (
+        network.open_node(seed) as seed_node,
+        network.open_node(other),
+        network.open_node("app@10.0.0.9") as node,
+    ):
+        await seed_node.connect(other)
+        async with open_barnacle(fallback(remembered, epmd([seed])), node) as barnacle:
+            await barnacle.refresh()
+            assert node.nodes.value == {seed}
+
+            await server.set_lines()
+            await server.set_records("app.test", "10.0.0.7", "10.0.0.8")
+            await barnacle.refresh()
+            assert node.nodes.value == {seed, other}
 
 
 @pytest.mark.parametrize(
