@@ -8,7 +8,12 @@ import pytest
 import trio
 
 from barnacle_trio import DiscoveryError, NodeDown, NodeName, NodeUp, PeerUnreachable
-from barnacle_trio._barnacle.dials import DIALS_PER_PASS, DialThrottle, _throttle
+from barnacle_trio._barnacle.dials import (
+    DIALS_PER_PASS,
+    MIN_CONCURRENT_DIALS,
+    DialThrottle,
+    _throttle,
+)
 from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
@@ -533,6 +538,15 @@ async def test_lag_throttles_dials(autojump_clock):
             autojump_clock.jump(0.1)  # Other processes use the core.
             await trio.lowlevel.checkpoint()
         assert 2 <= world.transport.most_dialling <= 20
+
+
+async def test_own_dials_count_once_under_lag(autojump_clock):
+    throttle = DialThrottle()
+    throttle.record_lag(trio.current_time(), 10.0)
+    _throttle.set(throttle)
+    async with open_world(silent=make_names(10)) as world:
+        await trio.sleep(0.5)
+        assert world.transport.most_dialling == MIN_CONCURRENT_DIALS
 
 
 @pytest.mark.parametrize("passes_before_block", [4, 11, 13])

@@ -139,9 +139,12 @@ async def test_probe_after_a_slow_lookup_waits_for_a_fake_node(lab, monkeypatch,
     assert trio.current_time() == 9  # Only the node's reply can show that it refuses the name.
 
 
-async def test_probe_of_a_fake_node_fails_at_its_timeout(lab, monkeypatch, autojump_clock):
+@pytest.mark.parametrize("lookup_seconds", [0, 1])
+async def test_probe_of_a_fake_node_fails_at_its_timeout(
+    lookup_seconds, lab, monkeypatch, autojump_clock
+):
     with pytest.raises(CommandError, match="it may be frozen"):
-        await probe_fake_node(lab, monkeypatch, dial_seconds=7)
+        await probe_fake_node(lab, monkeypatch, dial_seconds=7, lookup_seconds=lookup_seconds)
     assert trio.current_time() == 10
 
 

@@ -51,6 +51,8 @@ def user(**fields):
         ({"contexts": [{"name": "dev"}]}, "context 'dev' of {} has no cluster"),
         (contexts(namespace=2024), "context 'dev' of {}: namespace must be a string, got a number"),
         (contexts(namespace=True), "namespace must be a string, got true or false"),
+        (contexts(namespace=False), "namespace must be a string, got true or false"),
+        (contexts(namespace=0), "namespace must be a string, got a number"),
         (contexts(namespace=["default"]), "namespace must be a string, got a list"),
         (contexts(namespace="Dev"), "{}: namespace: 'Dev' is not a valid namespace name"),
         (contexts(cluster=1.5), "cluster must be a string, got a number: put it in quotes"),

@@ -138,6 +138,19 @@ async def test_refusing_seed_is_retried_later(network, autojump_clock):
                 await barnacle.wait_for_nodes(1)
 
 
+async def test_refusing_seed_is_queried_once_it_has_connected(network, autojump_clock):
+    strategy = peers_of([A])
+    async with network.open_node(ME) as me, network.open_node(B):
+        async with network.open_node(A, allow="nobody"):
+            with pytest.raises(DiscoveryError, match=A):
+                await run_once(strategy, me)
+
+        async with network.open_node(A) as seed:
+            await seed.connect(B)
+            await seed.connect(ME)
+            assert (await run_once(strategy, me)).nodes == {A, B}
+
+
 async def test_answer_status_false_hides_peers():
     async with (
         open_node(unique("quiet"), cookie=COOKIE, answer_status=False) as quiet,
