@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+import trio
 
 from barnacle_trio import NodeDown, open_barnacle, postgres
 from barnacle_trio.testing import EventRecorder
@@ -58,7 +59,8 @@ async def test_only_the_drain_of_the_barnacle_says_goodbye(make_strategy, networ
     ):
         await peer.names(B)
         await node.drain()
-        async with serving(strategy, C):  # A goodbye would arrive before this node's heartbeat.
-            await peer.names(B, C)
-            await barnacle.drain()
-            await peer.names(C)
+        await trio.sleep(1)  # A goodbye would arrive in this time.
+        await peer.names(B)
+
+        await barnacle.drain()
+        await peer.names()
