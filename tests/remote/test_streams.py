@@ -164,10 +164,18 @@ async def open_draining_worker():
 
 async def test_error_says_that_the_worker_is_draining(autojump_clock):
     async with open_draining_worker() as caller:
-        with pytest.raises(TimeoutError, match=r": every node that serves it is draining$"):
+        with pytest.raises(TimeoutError, match=r": every connected node .* is draining$"):
             await read(caller, endless.options(timeout=1))
         with pytest.raises(NotServedError, match=rf": {ONE} is draining$"):
             await read(caller, endless.options(node=ONE))
+
+
+async def test_chosen_worker_is_draining_beside_a_healthy_one(autojump_clock):
+    async with open_draining_worker() as caller, trio.open_nursery() as nursery:
+        await nursery.start(caller.serve, endless)
+        with pytest.raises(NotServedError, match=rf": {ONE} is draining$"):
+            await read(caller, endless.options(node=ONE))
+        nursery.cancel_scope.cancel()
 
 
 async def test_error_shows_the_other_signature_of_a_draining_worker(autojump_clock):
