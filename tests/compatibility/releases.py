@@ -19,7 +19,7 @@ RELEASES = (
     "d8839ac3", "6aa0439e", "cca402dc", "172a1b60", "bf59b9c2", "3915f407", "7c34352a",
     "06a1626a", "70f52b9c", "06ba4a69", "077ea960", "affb7629", "6e2292b8", "d11be2fc",
     "5f458cb3", "fbc6de4f", "5fd7cbc1", "5b7080c2", "015ead43", "23a141ea", "1f0a507b",
-    "b956f3f4", "e6c0ace2", "3c4a4b86", "85f7a3d8", "dbb47692",
+    "b956f3f4", "e6c0ace2", "3c4a4b86", "85f7a3d8", "dbb47692", "697ba2d8",
 )  # fmt: skip
 """Oldest first. Add each new release here."""
 
