@@ -209,6 +209,34 @@ async def test_timeout_loses_no_item():
 
 
 @in_loop
+async def test_cleanup_after_aclose_runs_under_repeated_cancellation():
+    """AnyIO repeats a cancellation at every wait, as when a client of FastAPI disconnects."""
+
+    @remote
+    async def ticks() -> AsyncIterator[int]:
+        yield 1
+        await asyncio.Event().wait()
+
+    async def relay():
+        async with node.stream(ticks) as stream:
+            async for tick in stream:
+                yield tick
+
+    has_cleaned_up = False
+    async with serving(ticks) as node:
+        items = relay()
+        with anyio.CancelScope() as scope:
+            try:
+                await anext(items)
+                scope.cancel()
+                await anyio.sleep_forever()
+            finally:
+                await items.aclose()
+                has_cleaned_up = True
+    assert has_cleaned_up
+
+
+@in_loop
 async def test_drain_lets_function_finish():
     started = asyncio.Event()
     may_end = asyncio.Event()
