@@ -1,5 +1,6 @@
 """Tests of `Barnacle.drain`: the order of its steps, its timeouts and its events."""
 
+import logging
 import math
 
 import pytest
@@ -15,7 +16,7 @@ from barnacle_trio.testing import (
     open_memory_nodes,
 )
 from barnacle_trio.testing._memory import MemoryNetwork
-from tests.support.barnacles import A, B, Leaving, open_connected
+from tests.support.barnacles import A, B, C, Leaving, clean_up_in, open_connected, open_world
 from tests.support.checkpoints import cancel_at_every_checkpoint
 
 
@@ -39,6 +40,53 @@ async def test_drain_notifies_and_closes(paused, autojump_clock):
             NodeDown,
             ShutDown,
         ]
+
+
+@pytest.mark.parametrize("strategy_class", [ScriptedStrategy, Leaving])
+async def test_ordinary_drain_logs_no_warning(strategy_class, autojump_clock, caplog):
+    async with open_connected(A, strategy=strategy_class([A])) as world:
+        world.transport.dial_in(C)  # The strategy does not list this peer.
+        await world.barnacle.drain()
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(("cleanup", "left_at", "ended_at"), [(1, 2, 3), (20, 3, 21)])
+async def test_drain_waits_for_a_cancelled_round(cleanup, left_at, ended_at, autojump_clock):
+    """The strategy's `leave` waits for at most 2 s, and the end of the drain without a limit."""
+    strategy = Leaving(clean_up_in(cleanup))
+    async with open_world(strategy=strategy) as world:
+        await trio.sleep(1)
+        await world.barnacle.drain()
+        assert (strategy.left, trio.current_time()) == ([left_at], ended_at)
+
+
+async def test_drain_before_the_first_round_is_immediate(autojump_clock):
+    for _ in range(50):  # Whether the poller has started depends on Trio's order of tasks.
+        async with open_world() as world:
+            await world.barnacle.drain()
+    assert trio.current_time() == 0
+
+
+async def test_peer_that_is_lost_during_a_drain_is_not_missed(autojump_clock, caplog):
+    async with open_connected(A, strategy=Leaving([A])) as world, trio.open_nursery() as nursery:
+        nursery.start_soon(world.barnacle.drain)
+        await trio.sleep(0.5)
+        world.transport.lose(A)
+        peer = world.barnacle.status().peers[A]
+        assert (peer.condition, peer.named_by) == ("gone", ())
+    assert "reconnecting" not in caplog.text
+
+
+async def test_drain_accepts_a_closed_transport(autojump_clock, caplog):
+    class Closed(FakeTransport):
+        async def _drain(self, _grace):
+            raise trio.ClosedResourceError
+
+    caplog.set_level(logging.DEBUG, "barnacle_trio")
+    async with open_world(transport=Closed()) as world:
+        await world.barnacle.drain()
+    [record] = (record for record in caplog.records if "already closed" in record.message)
+    assert record.levelname == "DEBUG"
 
 
 async def test_no_dials_or_pause_during_drain(autojump_clock):
@@ -87,6 +135,15 @@ async def test_concurrent_drains_share_one(autojump_clock):
         assert ends == [1.0] * 4
         assert len(strategy.left) == len(world.transport.drains) == 1
         assert len(world.recorder.of(Draining)) == len(world.recorder.of(ShutDown)) == 1
+
+
+async def test_waiting_caller_fails_a_moment_after_the_drain(autojump_clock):
+    """In that moment, the program can cancel its tasks without getting an exception."""
+    async with open_world() as world, trio.open_nursery() as nursery:
+        nursery.start_soon(world.barnacle.drain)
+        with pytest.raises(trio.ClosedResourceError):
+            await world.barnacle.wait_for_nodes(1)
+        assert trio.current_time() == 0.2
 
 
 async def test_drain_times_out_stuck_steps(autojump_clock, caplog):
@@ -157,7 +214,7 @@ async def test_only_the_node_can_drain_after_a_shutdown(autojump_clock):
         assert [(type(change), change.reason) for change in seen] == [(PeerDown, "left")]
 
 
-async def test_drain_affects_other_barnacles(autojump_clock):
+async def test_drain_affects_other_barnacles(autojump_clock, caplog):
     network = MemoryNetwork()
     recorder = EventRecorder()
     seen = []
@@ -176,12 +233,14 @@ async def test_drain_affects_other_barnacles(autojump_clock):
             await two.wait_for_nodes(1)
             peer.subscribe(seen.append)
             await one.drain(1)
+            caplog.clear()
             async with network.open_node(q) as other:
                 other.subscribe(seen.append)
                 await trio.sleep(20)
             assert [(type(change), change.reason) for change in seen] == [(PeerDown, "left")]
             assert [event.reason for event in recorder.of(NodeDown)] == ["closed_by_us"]
             assert two.status().state == "running"
+            assert "cannot connect" not in caplog.text
             await two.drain(1)
         async with open_barnacle(ScriptedStrategy([p]), node) as late:
             await late.drain(1)
@@ -202,6 +261,7 @@ async def test_node_drain_ends_waiting_callers(autojump_clock):
             nursery.start_soon(wait_in_vain)
             await node.drain(1)
         await wait_in_vain()
+        assert await barnacle.wait_for_nodes(0) == set()
         assert node.status().headline.text == "This node has left the cluster"
 
         await barnacle.drain()  # The block was not cancelled, and the strategy can still leave.

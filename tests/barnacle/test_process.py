@@ -57,6 +57,8 @@ async def test_remote_control_calls(erlang, epmd_port, monkeypatch):
             assert await call(unknown) == (ERROR, Atom("unknown_request"))
         strategy.answer = OSError("no route")
         assert await call("refresh") == (ERROR, b"no route")
+        ok, status = await call("status")
+        assert status[Atom("last_error")] == b"no route"
 
         monkeypatch.setattr("barnacle_trio._barnacle.remote_control.REPLY_TIMEOUT", 0.2)
         strategy.answer = HANG

@@ -27,6 +27,19 @@ class Leaving(ScriptedStrategy):
             raise self.error
 
 
+def clean_up_in(seconds):
+    """Return an async function that hangs, and takes ``seconds`` to end after its cancellation."""
+
+    async def hang(*_args):
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(seconds)
+
+    return hang
+
+
 @asynccontextmanager
 async def open_world(*names, silent=(), strategy=None, transport=None, **options):
     """Open a barnacle whose strategy lists the nodes. Dials to the ``silent`` nodes hang."""
