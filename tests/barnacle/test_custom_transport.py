@@ -112,6 +112,13 @@ async def test_plain_function_is_named_in_error(autojump_clock):
         await run_once(ScriptedStrategy([A]), transport)
 
 
+@pytest.mark.parametrize("result", [None, A])
+async def test_list_nodes_must_return_an_iterable_of_names(result, autojump_clock):
+    transport = custom_transport(FakeTransport(), list_nodes=mock.AsyncMock(return_value=result))
+    with pytest.raises(DiscoveryError, match="expected an iterable of node names"):
+        await run_once(ScriptedStrategy([A]), transport)
+
+
 async def test_plain_function_may_return_awaitable(autojump_clock):
     base = FakeTransport(reachable=[A])
 

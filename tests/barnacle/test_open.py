@@ -28,7 +28,7 @@ def serve(strategy, transport, **options):
         ("dial_timeout", [0, None]),
         ("prune", ["everybody", None]),
         ("prune_after", [-1]),
-        ("max_prune", [-0.1, 1.1, math.nan]),
+        ("max_prune", [-0.1, 1.1, math.nan, "0.5", True]),
         ("max_dials", [0, 1.5, True]),
         ("name", ["", 7]),
         ("registered_name", ["", "mine"]),  # A fake transport cannot serve a process.
@@ -43,11 +43,17 @@ def test_invalid_option(option, values):
     assert strategy.count == 0
 
 
+def test_invalid_restart_policy():
+    with pytest.raises(ConfigurationError, match="restart_policy must be a RestartPolicy"):
+        serve(ScriptedStrategy(), FakeTransport(), restart_policy=3)
+
+
 async def test_boundary_values_are_allowed(autojump_clock):
     for options in (
         {"prune_after": 0, "max_prune": 0, "max_dials": 1, "poll_interval": 0.001},
         {"prune_after": math.inf, "max_prune": 1, "dial_timeout": math.inf},
         {"discovery_timeout": math.inf},
+        {"restart_policy": None},
     ):
         async with open_barnacle(ScriptedStrategy([A]), FakeTransport(), **options):
             await trio.sleep(0.01)
@@ -156,13 +162,14 @@ async def test_cancellation_leaks_nothing(once, autojump_clock):
     assert await cancel_at_every_checkpoint(run, assert_cleaned_up) > 1
 
 
-async def test_run_once_connects_and_returns(autojump_clock):
+async def test_run_once_connects_and_returns(autojump_clock, caplog):
     transport = FakeTransport(reachable=[A])
     transport.dial_in(C)
     result = await run_once(ScriptedStrategy([A, B]), transport)
     assert result.nodes == result.connected == {A}
     assert set(result.failed) == {B}
     assert transport.connected == {A, C}
+    assert caplog.messages == [f"[run_once] cannot connect to {B}: it is not reachable"]
 
 
 async def test_run_once_does_not_preempt(autojump_clock):
@@ -174,6 +181,7 @@ async def test_run_once_does_not_preempt(autojump_clock):
     result = await run_once(ScriptedStrategy(names), transport)
     assert result.nodes == set(names)
     assert not result.failed
+    assert len(transport.dials) == len(names)
 
 
 async def test_run_once_prunes_immediately(autojump_clock):

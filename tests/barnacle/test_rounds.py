@@ -60,6 +60,27 @@ async def test_listing_a_connected_peer_ends_the_cooldown(autojump_clock):
             assert name in world.barnacle.nodes.value
 
 
+async def test_listing_a_connected_peer_shortens_later_cooldowns(autojump_clock):
+    def visit():
+        world.transport.dial_in("visitor@10.0.0.9")
+        world.transport.lose("visitor@10.0.0.9")
+
+    async with open_connected(A, poll_interval=600) as world:
+        for _ in range(60):  # These make the cooldown longer than 10 s.
+            visit()
+            await trio.sleep(1)
+        world.strategy.answer = [A, B]
+        world.transport.dial_in(B)
+        await world.barnacle.refresh()
+
+        visit()
+        await trio.sleep(1)
+        world.strategy.answer = [A, B, C]
+        world.transport.dial_in(C)
+        await trio.sleep(0.2)
+        assert C in world.barnacle.nodes.value
+
+
 async def test_connect_during_large_result(autojump_clock):
     names = [f"n{number}@10.0.0.1" for number in range(4 * PEER_BATCH_SIZE)]
     async with open_world(silent=names) as world:
@@ -90,6 +111,27 @@ async def test_alone_warning_is_repeated(autojump_clock, caplog):
     assert "found no peers" in second
 
 
+@pytest.mark.parametrize(
+    "answers", [[OSError("down")], [KeyError("bug"), []]], ids=["failure", "crash"]
+)
+async def test_no_alone_warning_after_another_warning(answers, autojump_clock, caplog):
+    async with open_world(strategy=ScriptedStrategy(*answers)):
+        await trio.sleep(20)
+    [warning] = caplog.messages
+    assert "alone" not in warning
+
+
+async def test_own_name_from_the_transport_is_not_a_peer(autojump_clock, caplog):
+    async with open_world(strategy=ScriptedStrategy(lambda local: [local])) as world:
+        await trio.sleep(1)
+        world.transport.dial_in(world.transport.name)
+        await trio.sleep(3)
+        assert world.strategy.count == 1
+        await trio.sleep(10)
+        assert world.barnacle.nodes.value == set()
+    assert "is alone" in caplog.text
+
+
 async def test_existing_peers_cause_no_rounds(autojump_clock):
     transport = FakeTransport(abilities=())
     transport.dial_in(A)
@@ -110,6 +152,30 @@ async def test_refresh_result(autojump_clock):
     assert isinstance(result.failed[C], PeerUnreachable)
     assert result.discovery_error is None
     assert world.recorder.of(Refreshed)[-1].result == result
+
+
+async def test_refresh_omits_a_peer_that_it_connected_and_lost(autojump_clock):
+    async with open_world(A, silent=[B]) as world:
+
+        async def lose_a():
+            await trio.sleep(1)
+            world.transport.lose(A, gone=True)
+
+        async def refresh():
+            assert (await world.barnacle.refresh()).connected == set()
+
+        await run_concurrently(refresh, lose_a)
+
+
+async def test_refresh_returns_when_a_dialled_peer_dials_in(autojump_clock):
+    async with open_world(silent=[A]) as world:
+
+        async def dial_in():
+            await trio.sleep(1)
+            world.transport.dial_in(A)
+
+        await run_concurrently(world.barnacle.refresh, dial_in)
+        assert trio.current_time() == 1
 
 
 async def test_refresh_starts_a_new_round(autojump_clock):
@@ -306,6 +372,23 @@ async def test_partial_result_prunes_nothing(autojump_clock):
         assert world.recorder.of(Refreshed)[-1].result.discovery_error is error
 
 
+@pytest.mark.parametrize(
+    "result", [DiscoveryError("half", partial=[A]), []], ids=["partial", "empty"]
+)
+async def test_overdue_peer_is_pruned_only_by_a_complete_result(result, autojump_clock):
+    async with open_connected(A, B, strategy=ScriptedStrategy([A, B], [A], [A], result)) as world:
+        await trio.sleep(100)
+        assert world.barnacle.nodes.value == {A, B}
+        world.strategy.answer = [A]
+        assert (await world.barnacle.refresh()).disconnected == {B}
+
+
+async def test_partial_result_may_omit_the_local_node(autojump_clock):
+    strategy = ScriptedStrategy(lambda local: [local, A], DiscoveryError("half", partial=[A]))
+    async with open_connected(A, strategy=strategy) as world:
+        assert (await world.barnacle.refresh()).nodes == {A}
+
+
 async def test_hanging_strategy_times_out(autojump_clock):
     async def fail_in_cleanup(_local):
         try:
@@ -347,9 +430,9 @@ async def test_invalid_and_local_names(autojump_clock, caplog):
 
 async def test_listing_failure_fails_the_round(autojump_clock):
     async with open_connected(A, prune_after=1) as world:
-        for broken in (OSError("broken"), HANG):
+        for broken, cause in (OSError("broken"), "broken"), (HANG, "no response within 7 s"):
             world.transport.on_list = broken
-            with pytest.raises(DiscoveryError, match="list_nodes failed"):
+            with pytest.raises(DiscoveryError, match=f"list_nodes failed: .*{cause}"):
                 await world.barnacle.refresh()
         assert world.barnacle.nodes.value == {A}
         assert world.barnacle.status().restarts == 0
