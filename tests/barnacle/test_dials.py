@@ -2,12 +2,13 @@
 
 import logging
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 
 import pytest
 import trio
 
-from barnacle_trio import DiscoveryError, NodeDown, NodeName, NodeUp, PeerUnreachable
+from barnacle_trio import DiscoveryError, NodeDown, NodeName, NodeUp, PeerUnreachable, run_once
 from barnacle_trio._barnacle.dials import (
     DIALS_PER_PASS,
     MIN_CONCURRENT_DIALS,
@@ -64,6 +65,16 @@ async def test_suppressed_failure_is_logged_later(autojump_clock, caplog):
     assert any(f"cannot connect to {names[-1]}" in line for line in caplog.messages)
 
 
+async def test_many_lost_peers_share_one_warning(autojump_clock, caplog):
+    names = make_names(20)
+    async with open_connected(*names) as world:
+        for name in names:
+            world.transport.lose(name, gone=True)
+        await trio.sleep(1)
+    [warning] = [line for line in caplog.messages if "cannot connect" in line]
+    assert "19 other nodes" in warning
+
+
 async def test_node_returns_to_listed_name(autojump_clock):
     expected = NodeName("x@hosta")
     actual = NodeName("x@127.0.0.1")
@@ -90,6 +101,68 @@ async def test_refresh_waits_for_dial_of_real_name(autojump_clock):
         assert (await world.barnacle.refresh()).nodes == {actual}
 
 
+@pytest.mark.parametrize("aliases", [["x@hosta"], ["x@hosta", "x@HOSTA"]], ids=["one", "chain"])
+async def test_alias_is_dialled_only_once(aliases, autojump_clock):
+    actual = "x@HostA"
+    transport = FakeTransport(reachable=[actual])
+    for name, answer in pairwise(map(NodeName, [*aliases, actual])):
+        transport.peer(name).on_connect = WrongNode(name, answer)
+    async with open_connected(aliases[0], transport=transport):
+        await trio.sleep(60)
+    assert [name for _at, name in transport.dials] == [*aliases, actual]
+
+
+async def test_each_peer_keeps_its_own_alias(autojump_clock):
+    aliases = {NodeName(f"{app}@hosta"): NodeName(f"{app}@HostA") for app in ("x", "y")}
+    transport = FakeTransport(reachable=aliases.values())
+    for alias, actual in aliases.items():
+        transport.peer(alias).on_connect = WrongNode(alias, actual)
+    async with open_connected(*aliases, transport=transport) as world:
+        await trio.sleep(120)
+        assert world.barnacle.nodes.value == set(aliases.values())
+
+
+async def test_earlier_name_of_a_peer_is_gone_after_its_renaming(autojump_clock, caplog):
+    caplog.set_level(logging.INFO, "barnacle_trio")
+    earlier = NodeName("x@hosta")
+    async with open_connected(earlier) as world:
+        world.transport.lose(earlier)
+        world.transport.peer(earlier).on_connect = WrongNode(earlier, NodeName("x@HostA"))
+        await world.barnacle.refresh()
+        assert f"{earlier} is gone" in caplog.text
+
+
+async def test_alias_of_a_connected_peer_changes_nothing(autojump_clock):
+    alias = NodeName("x@hosta")
+    actual = NodeName("x@HostA")
+    async with open_connected(actual) as world:
+        world.transport.peer(alias).on_connect = WrongNode(alias, actual)
+        world.strategy.answer = [alias, actual]
+        await world.barnacle.refresh()
+        await trio.sleep(1)
+    assert len(world.recorder.of(NodeUp)) == len(world.transport.dials_of(actual)) == 1
+
+
+async def test_alias_may_be_dropped_during_its_dial(autojump_clock):
+    alias = NodeName("x@hosta")
+    async with open_world(A, strategy=ScriptedStrategy([alias], [A]), poll_interval=1) as world:
+        world.transport.peer(alias).on_connect = WrongNode(alias, NodeName("x@HostA"))
+        world.transport.peer(alias).delay = 3
+        await trio.sleep(10)
+        assert set(world.barnacle.status().peers) == {A}
+
+
+async def test_alias_does_not_disturb_a_refresh_that_waits_for_another_peer(autojump_clock):
+    alias = NodeName("x@hosta")
+    actual = NodeName("x@HostA")
+    strategy = ScriptedStrategy([A], [A], [A, alias])
+    async with open_world(actual, silent=[A], strategy=strategy, poll_interval=1) as world:
+        world.transport.peer(alias).on_connect = WrongNode(alias, actual)
+        await trio.sleep(0.5)
+        result = await world.barnacle.refresh()
+        assert (result.nodes, set(result.failed)) == ({actual}, {A})
+
+
 async def test_refresh_does_not_wait_for_dropped_peers(autojump_clock):
     names = make_names(12)
     strategy = ScriptedStrategy(names, names, [A])
@@ -97,6 +170,16 @@ async def test_refresh_does_not_wait_for_dropped_peers(autojump_clock):
         with trio.fail_after(3600):
             await world.barnacle.refresh()  # A later round drops names that still wait for a slot.
         assert 0 < len([name for name in names if world.transport.dials_of(name)]) < len(names)
+
+
+async def test_refresh_does_not_wait_for_a_dropped_peer_whose_dial_is_preempted(autojump_clock):
+    strategy = ScriptedStrategy([A], [A, B], [A], [A, C])
+    async with open_world(
+        C, silent=[A, B], strategy=strategy, max_dials=2, poll_interval=1
+    ) as world:
+        await trio.sleep(0.5)
+        with trio.fail_after(7):
+            assert (await world.barnacle.refresh()).nodes == {C}
 
 
 async def test_alias_is_dropped_when_another_node_answers(autojump_clock):
@@ -122,6 +205,14 @@ async def test_failed_refresh_still_dials(autojump_clock):
         assert world.barnacle.nodes.value == {A}
 
 
+async def test_failed_regular_round_does_not_end_a_quarantine(autojump_clock):
+    strategy = ScriptedStrategy([A], OSError("down"))
+    async with open_world(strategy=strategy, poll_interval=1) as world:
+        world.transport.peer(A).on_connect = CookieRejected("no")
+        await trio.sleep(20)
+    assert world.transport.dials_of(A) == [0, 5, 15]
+
+
 async def test_redials_are_jittered(autojump_clock):
     async with open_all(open_connected(A) for _ in range(10)) as worlds:
         for world in worlds:
@@ -145,6 +236,34 @@ async def test_fast_polling_after_loss(autojump_clock):
         world.strategy.answer = [B, C]
         await world.barnacle.wait_for_nodes(2)
         assert trio.current_time() <= 40.1 + 25.5
+
+
+async def test_refresh_does_not_slow_fast_polling(autojump_clock):
+    async with open_connected(A, poll_interval=60) as world:
+        world.transport.lose(A, gone=True)
+        await trio.sleep(1)
+        await world.barnacle.refresh()
+        await trio.sleep(3)
+    assert world.strategy.asked == pytest.approx([0, 0.1, 0.3, 0.7, 1, 1.5, 3.1])
+
+
+async def test_fast_polling_ends_at_the_poll_interval(autojump_clock):
+    async with open_connected(A, poll_interval=5) as world:
+        world.transport.lose(A, gone=True)
+        await trio.sleep(120)
+    later = [at for at in world.strategy.asked if at > 6]
+    assert min(b - a for a, b in pairwise(later)) >= 4.5
+
+
+async def test_old_unlisted_peer_does_not_prolong_fast_polling(autojump_clock):
+    async with open_connected(A, poll_interval=60) as world:
+        world.transport.dial_in(B)
+        await trio.sleep(200)
+        await world.barnacle.refresh()
+        count = world.strategy.count
+        world.transport.lose(A)  # It reconnects immediately.
+        await trio.sleep(10)
+        assert world.strategy.count == count + 1
 
 
 async def test_crash_looping_peer_backs_off(autojump_clock):
@@ -180,6 +299,20 @@ async def test_departed_peer_is_not_dialled(autojump_clock):
         assert trio.current_time() - back <= 4.2
 
 
+@pytest.mark.parametrize(("restart_after", "dialled_after"), [(0.5, 1), (2, 3), (4, 7)])
+async def test_restart_of_a_departed_peer_is_noticed_between_rounds(
+    restart_after, dialled_after, autojump_clock
+):
+    async with open_connected(A, poll_interval=60) as world:
+        await trio.sleep(10)
+        world.transport.lose(A, "left")
+        await trio.sleep(restart_after)
+        world.transport.peer(A).location = 4711
+        await world.barnacle.wait_for_nodes(1)
+        assert trio.current_time() == 10 + dialled_after
+        assert world.strategy.count == 1
+
+
 async def test_manual_disconnect_is_undone(autojump_clock):
     async with open_connected(A, poll_interval=10) as world:
         await world.transport.disconnect(A)
@@ -187,7 +320,7 @@ async def test_manual_disconnect_is_undone(autojump_clock):
         await trio.sleep(5)
         assert world.barnacle.nodes.value == frozenset()
         await world.barnacle.wait_for_nodes(1)
-        assert trio.current_time() <= 11
+        assert trio.current_time() == 10
 
 
 @pytest.mark.parametrize("abilities", [(), ("subscribe",)], ids=["polled", "subscribed"])
@@ -198,6 +331,32 @@ async def test_dial_without_connection_fails(abilities, autojump_clock):
         result = await world.barnacle.refresh()
         assert result.nodes == frozenset()
         assert isinstance(result.failed[A], PeerUnreachable)
+
+
+async def test_loss_before_connect_returns_is_not_a_failed_dial(autojump_clock, caplog):
+    class SlowToReturn(FakeTransport):
+        async def connect(self, name):
+            await super().connect(name)
+            await trio.sleep(2)
+
+    async with open_connected(A, transport=SlowToReturn(reachable=[A])) as world:
+        await trio.sleep(1)
+        world.transport.lose(A, "left")
+        await trio.sleep(5)
+        assert world.barnacle.status().peers[A].last_error is None
+    assert caplog.messages == []
+
+
+async def test_timeout_after_a_peer_has_dialled_in_is_not_blamed_for_its_loss(
+    autojump_clock, caplog
+):
+    async with open_world(silent=[A], poll_interval=60) as world:
+        await trio.sleep(1)
+        world.transport.dial_in(A)
+        await trio.sleep(10)
+        world.transport.lose(A)
+        await trio.sleep(1)
+    assert "connect() was cancelled" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -259,6 +418,7 @@ async def test_bug_in_connect_is_logged_with_one_traceback(autojump_clock, caplo
         await trio.sleep(100)
     assert f"[barnacle] cannot connect to {A}: KeyError('region'); retrying" in caplog.messages
     assert [bool(record.exc_info) for record in caplog.records] == [True, False]
+    assert ", in connect\n" in caplog.text
 
 
 async def test_refresh_does_not_lengthen_quarantine(autojump_clock):
@@ -296,6 +456,20 @@ async def test_restart_ends_quarantine(autojump_clock):
         await world.barnacle.wait_for_nodes(1)
         assert trio.current_time() <= 226
         assert len(world.transport.dials_of(A)) == dials + 1
+
+
+@pytest.mark.parametrize(("abilities", "levels"), [(["locate"], ["DEBUG"]), ([], [])])
+async def test_failed_lookup_is_logged_for_debugging(abilities, levels, autojump_clock, caplog):
+    class Failing(FakeTransport):
+        async def _locate(self, _name):
+            raise OSError("no port mapper")
+
+    caplog.set_level(logging.DEBUG, "barnacle_trio.dials")
+    transport = Failing(reachable=[A], abilities=["subscribe", *abilities])
+    async with open_connected(A, transport=transport):
+        transport.lose(A, "left")
+        await trio.sleep(0.5)
+    assert [record.levelname for record in caplog.records if "locate" in record.message] == levels
 
 
 async def test_hanging_lookup_blocks_nothing(autojump_clock):
@@ -397,6 +571,34 @@ async def test_lost_peer_preempts_silent_dials(max_dials, autojump_clock):
             assert trio.current_time() - lost <= MAX_RESTART_BACKOFF + delay
             await trio.sleep(MIN_HEALTHY_UPTIME)
         assert world.transport.most_dialling == max_dials
+
+
+async def test_lost_peer_may_take_the_only_slot(autojump_clock):
+    async with open_connected(A, max_dials=1) as world:
+        world.transport.peer(B).on_connect = HANG
+        world.strategy.answer = [A, B]
+        await trio.sleep(6)
+        world.transport.lose(A)
+        with trio.fail_after(MAX_RESTART_BACKOFF):
+            await world.barnacle.wait_for_nodes(1)
+
+
+async def test_new_peer_preempts_a_silent_dial_before_that_of_a_lost_peer(autojump_clock):
+    first, second = make_names(2, "silent")
+    options = {"max_dials": 3, "poll_interval": 1, "dial_timeout": 60}
+    async with open_connected(A, silent=[first], **options) as world:
+        world.transport.peer(A).delay = 10
+        world.transport.lose(A)
+        world.transport.peer(second).on_connect = HANG
+        await trio.sleep(1)
+        world.strategy.answer = [A, first, second]
+        await trio.sleep(3)
+
+        world.transport.come_back(B)
+        world.strategy.answer = [A, B, first, second]
+        await trio.sleep(8)
+        assert world.barnacle.nodes.value == {A, B}
+        assert len(world.transport.dials_of(A)) == 2, "its dial was not cancelled"
 
 
 @pytest.mark.parametrize("refreshes", [False, True])
@@ -501,6 +703,18 @@ async def test_uncancellable_dial_blocks_nothing(autojump_clock):
         assert trio.current_time() <= 15
 
 
+async def test_failure_of_an_uncancellable_dial_is_reported(autojump_clock):
+    [stubborn] = make_names(1, "stubborn")
+    transport = UncancellableTransport(reachable=[A])
+    async with open_connected(A, transport=transport, max_dials=1) as world:
+        transport.peer(stubborn).delay = 6
+        world.strategy.answer = [A, stubborn]
+        await trio.sleep(6)
+        transport.lose(A)  # Its dial tries to take the slot.
+        await world.barnacle.wait_for_nodes(1)
+        assert isinstance(world.barnacle.status().peers[stubborn].last_error, PeerUnreachable)
+
+
 class DialsPerPass(trio.abc.Instrument):
     """Counts the dials that start in each pass of the event loop."""
 
@@ -538,6 +752,22 @@ async def test_lag_throttles_dials(autojump_clock):
             autojump_clock.jump(0.1)  # Other processes use the core.
             await trio.lowlevel.checkpoint()
         assert 2 <= world.transport.most_dialling <= 20
+
+
+async def test_dials_are_throttled_only_while_the_lag_lasts(autojump_clock, nursery):
+    names = make_names(20)
+    transport = FakeTransport()
+    for name in names:
+        transport.peer(name).on_connect = HANG
+    nursery.start_soon(partial(run_once, ScriptedStrategy(names), transport, dial_timeout=60))
+
+    while trio.current_time() < 10:
+        autojump_clock.jump(0.2)
+        await trio.lowlevel.checkpoint()
+    assert MIN_CONCURRENT_DIALS <= transport.most_dialling < 10
+
+    await trio.sleep(10)
+    assert transport.most_dialling == len(names)
 
 
 async def test_own_dials_count_once_under_lag(autojump_clock):

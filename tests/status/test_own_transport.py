@@ -121,6 +121,29 @@ async def test_preempted_connect_is_no_mistake(autojump_clock, pool, caplog):
     assert not warnings(caplog, "connect()")
 
 
+async def test_peer_may_be_listed_while_its_preempted_connect_ends(autojump_clock, pool, caplog):
+    async def connect(name):
+        if name == A:
+            await pool.connect(name)
+            return
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await pool.connect(name)
+                await trio.sleep(1.5)
+                await pool.disconnect(name)
+
+    transport = pool.transport(connect=connect)
+    async with open_barnacle(ScriptedStrategy([A], [A, B]), transport, max_dials=1):
+        await trio.sleep(6.5)
+        await pool.disconnect(A)  # The next dial of `A` takes the slot of `B`.
+        await trio.sleep(4)
+
+    assert warnings(caplog, f"{B} lost its connection")
+    assert not warnings(caplog, "connect()")
+
+
 async def test_pause_during_connect_is_no_mistake(autojump_clock, pool, caplog):
     async def connect_slowly(name):
         await pool.connect(name)
