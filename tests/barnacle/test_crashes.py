@@ -45,10 +45,12 @@ async def crash_for_ten_minutes(policy):
 
 @pytest.mark.parametrize("limit", [6, 10])
 async def test_unreachable_restart_limit_is_logged(limit, autojump_clock, caplog):
+    await trio.sleep(1000)  # The advice counts from the first crash.
     await crash_for_ten_minutes(RestartPolicy(max_restarts=limit))
     [warning] = [message for message in caplog.messages if "cannot be reached" in message]
 
     within = float(re.search(r"pass within=(\d+)", warning)[1])
+    assert within < 60
     caplog.clear()
     with pytest.raises(BarnacleCrashed):
         await crash_for_ten_minutes(RestartPolicy(max_restarts=limit, within=within))

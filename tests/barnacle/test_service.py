@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from barnacle_trio import ChildSpec, custom_transport, open_barnacle, run_once, supervise
+from barnacle_trio import ChildSpec, custom_transport, merge, open_barnacle, run_once, supervise
 from barnacle_trio._errors import BarnacleCrashed
 from barnacle_trio._restarts import RestartPolicy
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
@@ -49,6 +49,24 @@ async def test_first_round_waits_for_service(start_after, asked, autojump_clock)
         await trio.sleep(10)
         assert strategy.running == 1
     assert strategy.running == 0
+
+
+async def test_service_that_starts_too_slowly_is_logged(autojump_clock, caplog):
+    async with open_world(A, strategy=ServiceStrategy([A], start_after=1000), discovery_timeout=4):
+        await trio.sleep(5)
+    [message] = caplog.messages
+    assert "did not start within 4 s" in message
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_return_without_started_is_a_crash_unless_wrapped(is_wrapped, autojump_clock, caplog):
+    class Forgetful(ScriptedStrategy):
+        async def serve(self, local, *, changed, task_status):
+            await trio.lowlevel.checkpoint()
+
+    strategy = merge(Forgetful([A])) if is_wrapped else Forgetful([A])
+    async with open_connected(A, strategy=strategy):
+        assert ("without calling task_status.started()" in caplog.text) != is_wrapped
 
 
 async def test_started_takes_its_value_by_keyword(autojump_clock, caplog):
@@ -119,6 +137,22 @@ async def test_crashed_service_is_restarted(error, starts, autojump_clock, caplo
         assert world.barnacle.status().restarts == 0
         assert world.barnacle.status().state == "running"
     assert len(caplog.records) == (error is not None)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_bug"), [(OSError("the socket broke"), False), (KeyError(), True)]
+)
+async def test_repeated_crash_of_a_service_is_logged_briefly(error, is_bug, autojump_clock, caplog):
+    caplog.set_level(logging.DEBUG, "barnacle_trio.strategies")
+    strategy = ServiceStrategy([A], error=error)
+    async with open_connected(A, strategy=strategy, poll_interval=60):
+        for seconds in (10, 700, 1):
+            strategy.fail.set()
+            await trio.sleep(seconds)
+
+    logged = [(record.levelname, bool(record.exc_info)) for record in caplog.records]
+    assert logged == [("WARNING", is_bug), ("DEBUG", False), ("WARNING", is_bug)]
+    assert "1 more like it" in caplog.messages[-1]
 
 
 async def test_service_restart_limit(autojump_clock, nursery):
