@@ -66,6 +66,14 @@ async def test_only_a_node_that_listens_advises_to_dial_it(autojump_clock, singl
     assert of_node.endswith(f"epmd:{single_node.name}")
 
 
+async def test_unannounced_client_waits_for_no_replies(autojump_clock):
+    strategy = ScriptedStrategy([])
+    strategy.announces = True
+    async with open_client_node(strategy, cookie=COOKIE) as node:
+        assert await node.workers(double) == []
+        assert trio.current_time() == 0
+
+
 def test_asyncio_client_calls_a_worker(client_env, worker):
     async def main():
         async with aio.open_client_node() as node:

@@ -23,13 +23,15 @@ from barnacle_trio import (
     open_barnacle,
     open_pubsub,
     remote,
+    run_once,
     serve_barnacle,
 )
-from barnacle_trio.testing import MemoryNetwork
+from barnacle_trio.testing import FakeTransport, MemoryNetwork
 
 NEW = "a@host"  # It sorts first, so its dials are delayed, and it would win a conflict of names.
 OLD = ["m@host", "n@host", "o@host"]
 DEAD = "dead@host"
+MANY = [f"w{number}@host" for number in range(50)]  # A node delays their dials by a second.
 NAME = Atom("reports")
 KINDS = {"member": {"member": True}, "guest": {}, "hidden": {"hidden": True}}
 
@@ -270,6 +272,39 @@ async def test_waiting_operation_hurries_delayed_dials(
                 assert not new.nodes.value
             assert await seconds_for(is_free, new) <= 0.1
             assert len(new.nodes.value) == count
+
+
+def hanging_dials(node, dial_times):
+    """Wrap a node in a transport whose dials record when they start, and never end."""
+
+    async def connect(_name):
+        dial_times.append(trio.current_time())
+        await trio.sleep_forever()
+
+    return custom_transport(node, connect=connect)
+
+
+async def test_brief_operation_hurries_delayed_dials(autojump_clock, new):
+    dial_times = []
+    async with open_barnacle(epmd(MANY), hanging_dials(new, dial_times)):
+        await trio.sleep(0.25)
+        await new.workers(reload)
+    assert set(dial_times) == {0.25}
+
+
+async def test_delayed_dials_get_their_full_time(autojump_clock, new):
+    async with open_barnacle(epmd(MANY), hanging_dials(new, [])):
+        await trio.sleep(2.5)
+        assert await seconds_for(is_free, new) == 0.5
+
+
+async def test_dials_are_delayed_again_after_the_join(autojump_clock, new):
+    dial_times = []
+    async with open_barnacle(slow([]), new):
+        await is_free(new)
+    async with open_barnacle(epmd(MANY), hanging_dials(new, dial_times)):
+        await trio.sleep(2)
+    assert min(dial_times) == pytest.approx(0.3 + 1)
 
 
 async def test_rolling_replacement_has_one_owner_and_loses_no_broadcast(
@@ -539,13 +574,34 @@ async def test_length_of_the_wait(autojump_clock, new, strategy, seconds):
         assert await seconds_for(is_free, new) == 0
 
 
+@pytest.mark.parametrize("earlier_call", ["drain", "run_once"])
+async def test_earlier_call_in_the_task_does_not_shorten_the_wait(
+    autojump_clock, new, earlier_call
+):
+    async def serve(_local, *, changed, task_status):
+        task_status.started()
+        await trio.sleep_forever()
+
+    strategy = announcing(slow([], 0.5))
+    strategy.serve = serve
+    if earlier_call == "run_once":
+        await run_once(strategy, FakeTransport())
+    else:
+        async with open_barnacle(strategy, FakeTransport()) as barnacle:
+            await barnacle.drain()
+
+    async with open_barnacle(strategy, new):
+        assert await seconds_for(is_free, new) == 1.5
+
+
+@pytest.mark.parametrize("strategy", [hang, announcing(slow([]))], ids=["round", "replies"])
 @pytest.mark.parametrize("action", ["pause", "shutdown", "drain", "drain of the node"])
-async def test_control_ends_the_wait(autojump_clock, new, nursery, action):
+async def test_control_ends_the_wait(autojump_clock, new, nursery, action, strategy):
     async def act():
         await trio.sleep(0.5)
         await getattr(barnacle, action, new.drain)()
 
-    async with open_barnacle(hang, new) as barnacle:
+    async with open_barnacle(strategy, new) as barnacle:
         nursery.start_soon(act)
         assert await seconds_for(new.whereis_name, NAME) == 0.5
 
@@ -630,3 +686,16 @@ async def test_strategy_and_transport_do_not_wait_for_themselves(autojump_clock,
     async with open_barnacle(strategy, custom_transport(new, connect=connect)):
         assert await seconds_for(is_free, new) == 0
         assert OLD[0] in new.nodes.value
+
+
+async def test_strategy_does_not_wait_for_an_own_name_after_the_join(autojump_clock, new, nursery):
+    async def strategy(_local):
+        await trio.sleep(0.1)
+        durations.append(await seconds_for(new.whereis_name, NAME))
+        return []
+
+    durations = []
+    async with open_barnacle(strategy, new, poll_interval=0.5):
+        nursery.start_soon(partial(new.serve_singleton, NAME, echo, at_least=9))
+        await trio.sleep(3)
+    assert set(durations) == {0}
