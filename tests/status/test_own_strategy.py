@@ -35,6 +35,11 @@ async def timeout_with_prefix(_local):
         raise DiscoveryError(f"inventory: {error}")  # noqa: B904 - users forget the cause too
 
 
+async def timeout_outside_its_handler(_local):
+    await trio.lowlevel.checkpoint()
+    raise DiscoveryError("inventory: ") from ReadTimeout()
+
+
 def bug(_local):
     return {"items": []}["nodes"]
 
@@ -71,12 +76,21 @@ def discovery_lines(node):
     [
         (timeout, "ReadTimeout"),
         (timeout_with_prefix, "inventory: ReadTimeout"),
+        (timeout_outside_its_handler, "inventory: ReadTimeout"),
         (in_a_nursery(timeout), "ReadTimeout"),
         (bug, "KeyError: 'nodes'"),
         (in_a_nursery(ScriptedStrategy(KeyError("nodes"))), "KeyError: 'nodes'"),
         (addresses, "10.0.0.11"),
     ],
-    ids=["timeout", "prefix", "timeout in a group", "bug", "bug in a group", "addresses"],
+    ids=[
+        "timeout",
+        "prefix",
+        "only a cause",
+        "timeout in a group",
+        "bug",
+        "bug in a group",
+        "addresses",
+    ],
 )
 async def test_log_and_status_name_the_cause(autojump_clock, a, b, caplog, wrap, strategy, cause):
     async with open_barnacle(wrap(strategy), a):
@@ -90,8 +104,9 @@ async def test_log_and_status_name_the_cause(autojump_clock, a, b, caplog, wrap,
     [
         ("bad gateway\r\nretry \x1b[2Jlater", r"bad gateway retry \x1b[2Jlater"),
         ("x" * 10_000, "x" * 500 + "..."),
+        ("inventory: ", "inventory: "),
     ],
-    ids=["control characters", "long"],
+    ids=["control characters", "long", "no cause"],
 )
 async def test_status_has_the_error_as_one_safe_line(autojump_clock, a, message, expected):
     async with open_barnacle(ScriptedStrategy(DiscoveryError(message)), a):
@@ -205,6 +220,14 @@ async def test_subclass_keeps_its_own_args(autojump_clock, a):
 
     assert status.restarts == 0
     assert pickle.loads(pickle.dumps(status.last_error)).args == ("inventory", "")  # noqa: S301
+
+
+async def test_error_of_another_library_keeps_its_args(autojump_clock, a):
+    error = OSError("")
+    error.__cause__ = ReadTimeout()
+    async with open_barnacle(ScriptedStrategy(error), a):
+        await trio.sleep(1)
+    assert error.args == ("",)
 
 
 @pytest.mark.parametrize(
