@@ -74,6 +74,20 @@ async def test_strategy(function, caplog):
     assert count_notices(caplog) == 1
 
 
+async def test_strategy_tries_a_thread_only_once():
+    @wraps(list_b)
+    def strategy(local):
+        in_loop.append(trio.lowlevel.in_trio_task())
+        trio.current_time()
+        return list_b(local)
+
+    in_loop = []
+    async with open_memory_nodes(A, B) as (a, _):
+        for _ in range(2):
+            await run_once(strategy, a)
+    assert in_loop == [False, True, True]
+
+
 async def test_concurrent_exposed_calls(function, nodes):
     caller, server = nodes
     results = []

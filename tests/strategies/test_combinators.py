@@ -94,6 +94,11 @@ def limit_of_ten_names(monkeypatch):
     monkeypatch.setattr(_strategy, "MAX_NAMES", 10)
 
 
+async def test_result_that_is_too_long_is_partial(limit_of_ten_names):
+    assert await outcome(Source(MANY[:10])) == ("complete", set(MANY[:10]))
+    assert await outcome(Source(MANY)) == ("partial", set(MANY[:10]))
+
+
 async def test_partial_result_is_limited(limit_of_ten_names):
     at_limit = partial_error(*MANY[:10])
     assert (await ask(Source(at_limit))).error is at_limit
@@ -104,6 +109,7 @@ async def test_partial_result_is_limited(limit_of_ten_names):
         assert (answer.kind, len(answer.nodes)) == ("partial", 10)
         assert answer.error.reason.startswith("half of it; the partial result has more than 10 ")
     assert len(error.partial) == 11  # The strategy may raise it again.
+    assert (await ask(Source(error))).error.__cause__ is error
 
 
 WRAPPERS_THAT_ADD_NAMES = {
@@ -417,6 +423,21 @@ async def test_sync_strategy_runs_in_thread():
                 await discover(plain, "me@127.0.0.1")
     assert len(threads) <= 2 + _strategy.MAX_THREADS_PER_STRATEGY
     healthy.set()
+
+
+async def test_sync_strategy_may_not_return_a_single_name():
+    with pytest.raises(TypeError, match=r"returned str, not an iterable of node names$"):
+        await discover(lambda _local: "a@127.0.0.1", LOCAL)
+
+
+async def test_sync_strategy_may_return_an_awaitable_that_is_also_iterable():
+    class Future:
+        def __await__(self):
+            return Source([A])(LOCAL).__await__()
+
+        __iter__ = __await__  # An asyncio future has this method too.
+
+    assert await outcome(lambda _local: Future()) == ("complete", {A})
 
 
 async def fail_in_cleanup(_local):

@@ -138,6 +138,16 @@ async def test_refusing_seed_is_retried_later(network, autojump_clock):
                 await barnacle.wait_for_nodes(1)
 
 
+async def test_seed_that_was_not_up_is_queried_in_the_next_round(network, autojump_clock):
+    strategy = peers_of([A])
+    async with network.open_node(ME) as me:
+        with pytest.raises(DiscoveryError, match=A):
+            await run_once(strategy, me)
+
+        async with network.open_node(A):
+            assert (await run_once(strategy, me)).nodes == {A}
+
+
 async def test_refusing_seed_is_queried_once_it_has_connected(network, autojump_clock):
     strategy = peers_of([A])
     async with network.open_node(ME) as me, network.open_node(B):

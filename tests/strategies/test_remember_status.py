@@ -12,8 +12,9 @@ from barnacle_trio import (
     open_barnacle,
     remember,
     rename,
+    run_once,
 )
-from barnacle_trio.testing import ScriptedStrategy
+from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 
 A, B, C = "a@host", "b@host", "c@host"
 DOWN = DiscoveryError("the inventory is down")
@@ -73,6 +74,12 @@ async def test_outage_is_reported(autojump_clock, status_after, wrapper):
     assert status.headline.text == "Discovery is failing"
     assert status.barnacles[0].discovery.answer == "partial"
     assert status.barnacles[0].discovery.last_good_s > 380
+
+
+async def test_remembered_names_survive_an_exception_group(tmp_path):
+    strategy = in_nursery(remember(ScriptedStrategy([B], DOWN), tmp_path / "nodes.json"))
+    await run_once(strategy, FakeTransport())
+    assert (await run_once(strategy, FakeTransport(reachable=[B]))).nodes == {B}
 
 
 @pytest.mark.parametrize("wrapper", WORKING)
