@@ -170,12 +170,19 @@ async def test_error_says_that_the_worker_is_draining(autojump_clock):
             await read(caller, endless.options(node=ONE))
 
 
-async def test_chosen_worker_is_draining_beside_a_healthy_one(autojump_clock):
+@pytest.mark.parametrize("served", [endless, endless_as_a_result], ids=["stream", "plain"])
+async def test_chosen_worker_is_draining_beside_a_healthy_one(autojump_clock, served):
     async with open_draining_worker() as caller, trio.open_nursery() as nursery:
-        await nursery.start(caller.serve, endless)
+        await nursery.start(caller.serve, served)
         with pytest.raises(NotServedError, match=rf": {ONE} is draining$"):
             await read(caller, endless.options(node=ONE))
         nursery.cancel_scope.cancel()
+
+
+async def test_chosen_node_is_not_called_draining_beside_a_draining_worker(autojump_clock):
+    async with open_draining_worker() as caller:
+        with pytest.raises(NotServedError, match=rf": {caller.name} does not serve it"):
+            await read(caller, endless.options(node=caller.name))
 
 
 async def test_error_shows_the_other_signature_of_a_draining_worker(autojump_clock):
