@@ -173,6 +173,7 @@ async def test_refresh_does_not_wait_for_dropped_peers(autojump_clock):
 
 
 async def test_refresh_does_not_wait_for_a_dropped_peer_whose_dial_is_preempted(autojump_clock):
+    """The refresh lists `B`. The next round drops it, and the one after that needs its slot."""
     strategy = ScriptedStrategy([A], [A, B], [A], [A, C])
     async with open_world(
         C, silent=[A, B], strategy=strategy, max_dials=2, poll_interval=1
@@ -755,16 +756,21 @@ async def test_lag_throttles_dials(autojump_clock):
 
 
 async def test_dials_are_throttled_only_while_the_lag_lasts(autojump_clock, nursery):
+    class SlowPasses(trio.abc.Instrument):
+        def before_io_wait(self, timeout):
+            if trio.current_time() < 10:
+                autojump_clock.jump(0.2)
+
     names = make_names(20)
     transport = FakeTransport()
     for name in names:
         transport.peer(name).on_connect = HANG
+    trio.lowlevel.add_instrument(SlowPasses())
     nursery.start_soon(partial(run_once, ScriptedStrategy(names), transport, dial_timeout=60))
 
     while trio.current_time() < 10:
-        autojump_clock.jump(0.2)
         await trio.lowlevel.checkpoint()
-    assert MIN_CONCURRENT_DIALS <= transport.most_dialling < 10
+    assert transport.most_dialling == MIN_CONCURRENT_DIALS
 
     await trio.sleep(10)
     assert transport.most_dialling == len(names)
