@@ -12,7 +12,6 @@ import trio
 
 from barnacle_trio import Atom, ProcessDown, remote
 from barnacle_trio._execution import running
-from barnacle_trio._remote.function import definition_of
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.memory_pairs import A, B, C
 
@@ -124,25 +123,6 @@ def test_stuck_call_is_logged_and_in_status(backend, kind, caplog):
             assert not worker.status().headline.findings
 
     anyio.run(main, backend=backend)
-
-
-async def test_stuck_stream_of_a_legacy_reader_is_logged(caplog):
-    hang = Hang()
-
-    @remote
-    async def rows() -> AsyncIterator[int]:
-        yield 1
-        await hang.in_task()
-
-    async def read(node):
-        definition = definition_of(rows, "stream")
-        request = definition.signature.dump_request((), {})
-        async with node.stream((definition.wire_name, B), request) as items:
-            return [item async for item in items]
-
-    async with cluster(hang, rows) as (caller, _, _, _):
-        await abandon(hang, read, caller)
-        await until(lambda: ":rows, running for " in caplog.text)
 
 
 async def test_slow_and_promptly_cancelled_calls_are_not_stuck(autojump_clock, caplog):

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
-from collections.abc import Callable
-from typing import Any
 
 from barnacle_trio._util.callables import function_name
 
@@ -63,11 +60,3 @@ def add_thread_advice(error: BaseException) -> None:
         case [str(message)] if isinstance(error, (TypeError, AttributeError, RuntimeError)):
             if _THREAD_ADVICE not in message and any(text in message for text in _AWAIT_MISTAKES):
                 error.args = (f"{message} ({_THREAD_ADVICE})",)
-
-
-async def call_in_loop(function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function, and await its result if that is awaitable."""
-    result = function(*args)
-    if inspect.isawaitable(result):
-        return await result
-    return result
