@@ -79,15 +79,15 @@ def array_conversion(annotation: Any, _resolver: Resolver) -> Conversion:
         nx_type, shape, data = term.get(_TYPE), term.get(_SHAPE), term[_DATA]
         dtype = next((np.dtype(name) for key, name in _DTYPES.items() if key == nx_type), None)
         if dtype is None:
-            raise mismatch("a type that NumPy has, such as {:f, 32}", nx_type).within("type")
+            raise mismatch("a type that NumPy has, such as {:f, 32}", nx_type)._prepend_name("type")
         _check_shape(shape)
         if len(data) != (size := math.prod(shape) * dtype.itemsize):
-            raise ConversionError(f"expected {size} bytes, got {len(data)}").within("data")
+            raise ConversionError(f"expected {size} bytes, got {len(data)}")._prepend_name("data")
 
         array = np.frombuffer(data, dtype).reshape(shape)  # A read-only view, to avoid a copy.
         if nx_type == _BYTE and (term.get(_BOOL) is True or scalar_classes == [np.bool_]):
             if array.max(initial=0) > 1:
-                raise ConversionError("expected Booleans, got bytes above 1").within("data")
+                raise ConversionError("expected Booleans, got bytes above 1")._prepend_name("data")
             array = array.view(np.bool_)
         check_dtype(array.dtype)
         return array
@@ -126,7 +126,7 @@ def _check_shape(shape: Any) -> None:
         and len(shape) <= MAX_DIMENSIONS
         and all(type(size) is int and 0 <= size <= sys.maxsize for size in shape)
     ):
-        raise mismatch(f"a tuple of at most {MAX_DIMENSIONS} sizes", shape).within("shape")
+        raise mismatch(f"a tuple of at most {MAX_DIMENSIONS} sizes", shape)._prepend_name("shape")
     if 0 in shape and math.prod(filter(None, shape)) > MAX_EMPTY_ROWS:
         problem = f"expected at most {MAX_EMPTY_ROWS} rows in an empty array"
-        raise ConversionError(problem).within("shape")
+        raise ConversionError(problem)._prepend_name("shape")

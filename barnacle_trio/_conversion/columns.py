@@ -41,7 +41,7 @@ def convert_items(
         for item in items:
             converted.append(convert(item))
     except ConversionError as error:
-        error.at(len(converted))
+        error._prepend_key(len(converted))
         raise
     return converted
 

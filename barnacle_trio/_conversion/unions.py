@@ -161,7 +161,7 @@ class _Union:
                 with suppress(ConversionError):
                     member.fields[self._tag_field].dump(tag)
                     return member
-            raise self._wrong_tag(tag).within(self._tag_field)
+            raise self._wrong_tag(tag)._prepend_name(self._tag_field)
         return None
 
     def load(self, term: Any) -> Any:
@@ -190,7 +190,7 @@ class _Union:
         if member is None and type(tag) is Atom:
             member = self._by_tag.get(shape_of(tag.name))
         if member is None:
-            raise self._wrong_tag(tag).within(self._tag_field)
+            raise self._wrong_tag(tag)._prepend_name(self._tag_field)
         return member
 
     def _wrong_tag(self, tag: Any) -> ConversionError:

@@ -347,10 +347,10 @@ async def test_failure_is_logged_once(autojump_clock, caplog):
         for answer in (OSError("refused"), [A]):
             await trio.sleep(100)
             world.strategy.answer = answer
-        assert world.barnacle.info(trio.current_time()).discovery.failing_s == 200
-        assert world.barnacle.info(trio.current_time()).discovery.error == "refused"
+        assert world.barnacle._info(trio.current_time()).discovery.failing_s == 200
+        assert world.barnacle._info(trio.current_time()).discovery.error == "refused"
         await trio.sleep(100)
-        assert world.barnacle.info(trio.current_time()).discovery.failing_s is None
+        assert world.barnacle._info(trio.current_time()).discovery.failing_s is None
     assert [line for line in caplog.messages if "discovery" in line] == [
         "[barnacle] discovery failed: 'no route'",
         "[barnacle] discovery failed: 'refused'",

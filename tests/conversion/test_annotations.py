@@ -164,7 +164,7 @@ def test_message_is_one_short_line(term):
 def test_error_keeps_its_position_in_a_pickle():
     with pytest.raises(ConversionError) as caught:
         from_term([b"a"], list[int])
-    copy = pickle.loads(pickle.dumps(caught.value.within("ids")))  # noqa: S301
+    copy = pickle.loads(pickle.dumps(caught.value._prepend_name("ids")))  # noqa: S301
     assert str(copy) == "ids[0]: expected int, got a string"
 
 

@@ -151,21 +151,21 @@ async def test_forged_list_line_is_ignored(port):
 async def test_recall_uses_cached_list(autojump_clock, nursery):
     fake = FakePortMapper()
     mapper = await fake.serve(nursery)
-    assert mapper.recall(node(7)) is None, "no list has been fetched"
+    assert mapper._recall(node(7)) is None, "no list has been fetched"
     await look_up(mapper, range(2 * MAX_SINGLE_QUERIES + 1))
     assert fake.requests[wire.NAMES_REQ] == 1
-    assert mapper.recall(node(27)) == 1027
-    assert mapper.recall(node(27)) is None, "a cached port is used only once"
-    assert mapper.recall(node(NODE_COUNT)) is None, "absence is not cached"
+    assert mapper._recall(node(27)) == 1027
+    assert mapper._recall(node(27)) is None, "a cached port is used only once"
+    assert mapper._recall(node(NODE_COUNT)) is None, "absence is not cached"
     await trio.sleep(60)
-    assert mapper.recall(node(28)) is None
+    assert mapper._recall(node(28)) is None
 
 
 async def test_absence_is_not_cached(nursery):
     fake = FakePortMapper()
     mapper = await fake.serve(nursery)
     for _ in range(4 * MAX_SINGLE_QUERIES):  # repeated dials of a node that is down
-        assert mapper.recall(node(NODE_COUNT)) is None
+        assert mapper._recall(node(NODE_COUNT)) is None
         with pytest.raises(PeerUnreachable):
             await mapper.lookup(node(NODE_COUNT))
     assert fake.requests[wire.NAMES_REQ]

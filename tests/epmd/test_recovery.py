@@ -52,7 +52,7 @@ async def test_list_is_complete_after_takeover(kind, epmd_port, mock_clock):
         lab.open_member(mapper := Epmd(), TWO, 2222),
     ):
         predecessor.kill()
-        await until(lambda: mapper.is_own)
+        await until(lambda: mapper._is_own)
         await lookup("two", "127.0.0.1")
 
         mock_clock.rate = 0  # On a busy machine, the BEAM node may register late.
@@ -93,7 +93,7 @@ async def test_list_is_complete_after_takeover_and_handover(epmd_port):
     ):
         async with lab.open_member(mapper := Epmd(), TWO, 2222):
             predecessor.kill()
-            await until(lambda: mapper.is_own)
+            await until(lambda: mapper._is_own)
             other, _answer = await lab.register(epmd_port, lab.alive(b"other"))
             await stack.enter_async_context(other)
 

@@ -122,7 +122,7 @@ async def test_reports_of_a_flush_and_of_the_close_both_fit(autojump_clock, sing
         received = take_buffered(messages)
         await trio.sleep(0.1)  # The buffer is refilled with one message, and then flushed.
         await pubsub.broadcast("t", 10)
-        pubsub.close()
+        pubsub._close()
         received += take_buffered(messages)
 
     assert received == [0, 1, 2, MissedMessages(6), 9, MissedMessages(1)]
