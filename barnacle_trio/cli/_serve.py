@@ -50,9 +50,7 @@ exits immediately."""
 
 
 def serve(
-    module: Annotated[str | None, Parameter(show_default=False)] = None,
-    /,
-    *more_modules: str,
+    *modules: str,
     lifespan: Annotated[str | None, Parameter(show_default=False)] = None,
     node: NodeFlags = NodeFlags(),
     strategy: RepeatedOption = (),
@@ -67,8 +65,7 @@ def serve(
     Without a name, the worker takes a unique one on 127.0.0.1.
 
     Args:
-      module: MODULE, imported from the current directory, or MODULE:FUNCTION for one function.
-      more_modules: more of the same.
+      modules: MODULE, imported from the current directory, or MODULE:FUNCTION for one function.
       lifespan: MODULE:NAME, a function with @asynccontextmanager and no parameters. It is entered
         before the node opens and left after the drain, and may yield a list of functions to serve.
       strategy: how to discover nodes; see "barnacle help run". Can be repeated. Defaults to
@@ -80,10 +77,9 @@ def serve(
         and [::] adds IPv6. An address other than loopback requires a token in BARNACLE_PAGE_TOKEN.
     """
     # Importing may load a model for minutes, so the arguments are checked first.
-    targets = [] if module is None else [module, *more_modules]
-    if not targets and lifespan is None:
+    if not modules and lifespan is None:
         raise ConfigurationError("expected a MODULE to serve, or --lifespan (see --help)")
-    for target in targets:
+    for target in modules:
         check_target(target)
     if lifespan is not None:
         check_lifespan_target(lifespan)
@@ -106,7 +102,7 @@ def serve(
     sys.path.insert(0, str(settings.directory))
 
     with limiting_exit_after_error():
-        program = _load_program(targets, lifespan, verbose)
+        program = _load_program(modules, lifespan, verbose)
 
     if loop == "asyncio":
         _run_on_asyncio(program, settings)

@@ -275,3 +275,11 @@ async def test_refused_namesake_does_not_affect_owner(nursery, port, node_port):
                 await mapper.lookup(TWO)
     async with lab.open_member(mapper, TWO, node_port):  # the port is free again
         assert await mapper.lookup(TWO) == node_port
+
+
+async def test_status_says_who_runs_the_port_mapper(port):
+    async with (
+        open_node("one@127.0.0.1", cookie="cookie", epmd=Epmd(port=port)) as one,
+        open_node("two@127.0.0.1", cookie="cookie", epmd=Epmd(port=port)) as two,
+    ):
+        assert [node.status().node.port_mapper for node in (one, two)] == ["own", "other"]

@@ -23,7 +23,7 @@ async def test_parameters_may_have_the_names_of_the_other_form():
         assert await read(caller, numbers, dest=1, argument=2) == [3]
 
 
-async def test_streams_of_terms_still_take_keywords(single_node, nursery):
+async def test_streams_of_terms_take_keywords(single_node, nursery):
     await nursery.start(single_node.serve_stream, "range", lambda limit: range(limit))
     async with single_node.stream(dest="range", argument=2) as items:
         assert [item async for item in items] == [0, 1]

@@ -70,6 +70,25 @@ async def test_complete_answer_is_stored(file, clock):
     assert files_beside(file) == [file.name]
 
 
+# As the first release with `remember` wrote it. Every later release must read it; never change it.
+VERSION_1 = b"""{
+ "version": 1,
+ "nodes": {
+  "a@10.0.0.1": 1799999000,
+  "b@host.example.com": 1799999000,
+  "c@::1": 1799999000
+ }
+}
+"""
+
+
+async def test_file_of_version_1_opens_whole(file, clock):
+    await trio.Path(file).write_bytes(VERSION_1)
+    answer = await ask(remember(Source(DOWN), file))
+    assert answer.nodes == {"a@10.0.0.1", "b@host.example.com", "c@::1"}
+    assert await trio.Path(file).read_bytes() == VERSION_1
+
+
 @pytest.mark.parametrize("failure", [DOWN, OSError("no route"), trio.TooSlowError()])
 async def test_stored_nodes_cover_outage(file, failure):
     answer = await ask(remember(Source(failure), file))

@@ -265,7 +265,7 @@ function drawProcess() {
     ["Calls in flight", formatNumber(process.calls)],
     ["Event loop lag", `up to ${formatNumber(process.late_ms)} ms`, process.late_ms > 1000],
   ];
-  for (const [name, jobs] of Object.entries(process.jobs ?? {})) {
+  for (const [name, jobs] of Object.entries(process.jobs)) {
     if (snapshot.functions && /^remote(-stream)?:/.test(name)) continue; // The table of functions has it.
     const states = ["running", "waiting", "submitted", "done", "failed"].filter((state) => jobs[state]);
     const counts = states.map((state) => `${formatNumber(jobs[state])} ${JOB_LABELS[state] ?? state}`);
