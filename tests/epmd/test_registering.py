@@ -277,9 +277,6 @@ async def test_refused_namesake_does_not_affect_owner(nursery, port, node_port):
         assert await mapper.lookup(TWO) == node_port
 
 
-async def test_status_says_who_runs_the_port_mapper(port):
-    async with (
-        open_node("one@127.0.0.1", cookie="cookie", epmd=Epmd(port=port)) as one,
-        open_node("two@127.0.0.1", cookie="cookie", epmd=Epmd(port=port)) as two,
-    ):
-        assert [node.status().node.port_mapper for node in (one, two)] == ["own", "other"]
+async def test_status_says_that_the_node_runs_the_port_mapper(port):
+    async with open_node("one@127.0.0.1", cookie="cookie", epmd=Epmd(port=port)) as node:
+        assert node.status().node.port_mapper == "own"

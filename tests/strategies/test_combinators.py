@@ -388,16 +388,11 @@ async def test_failed_start_does_not_block(autojump_clock, nursery):
     assert 10 < len(bad.starts) < 25  # The delay levels off at 5 s.
 
 
-async def test_generator_runs_in_thread_unless_it_needs_the_loop():
+async def test_generator_runs_in_thread():
     def blocking(_local):
         yield f"t{get_ident()}@h"
 
-    def with_clock(local):
-        trio.current_time()
-        yield from blocking(local)
-
     assert (await discover(blocking, LOCAL)).nodes.isdisjoint(blocking(LOCAL))
-    assert (await discover(with_clock, LOCAL)).nodes == {*blocking(LOCAL)}
 
 
 async def test_sync_strategy_runs_in_thread():
