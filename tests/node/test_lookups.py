@@ -124,7 +124,7 @@ async def test_program_may_replace_getaddrinfo(monkeypatch, known_host):
 async def test_invalid_host_name_is_named(host):
     with pytest.raises(PeerUnreachable, match="invalid host name") as caught:
         await names(host)
-    assert not caught.value._no_port_mapper
+    assert not caught.value.no_port_mapper
 
 
 @needs_loopback_addresses
