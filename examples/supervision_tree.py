@@ -8,24 +8,11 @@ The worker's crash is logged with its traceback. It affects neither the barnacle
     nodes: friend@127.0.0.1
 """
 
-from functools import partial
 from itertools import count
 
 import trio
 
-from barnacle_trio import (
-    Barnacle,
-    ChildSpec,
-    RestartPolicy,
-    barnacle_child,
-    local_epmd,
-    open_node,
-    supervise,
-)
-
-# This policy never gives up, and waits before each restart, so the worker outlasts an outage.
-# By default, `supervise` raises `BarnacleCrashed` on the fourth crash within five seconds.
-POLICY = RestartPolicy()
+from barnacle_trio import Barnacle, ChildSpec, barnacle_child, local_epmd, open_node, supervise
 
 starts = count()
 restarted = trio.Event()
@@ -54,7 +41,7 @@ async def main() -> None:
             local_epmd(match="friend"), node, name="my_barnacle", on_start=barnacles.append
         )
         worker_spec = ChildSpec("worker", work)
-        await nursery.start(partial(supervise, barnacle_spec, worker_spec, restart_policy=POLICY))
+        await nursery.start(supervise, barnacle_spec, worker_spec)
         barnacle = barnacles[-1]  # `on_start` appends a new barnacle on every restart.
 
         await restarted.wait()

@@ -9,6 +9,7 @@ from opentelemetry.sdk.metrics import MeterProvider, ObservableCounter
 from opentelemetry.sdk.metrics.export import AggregationTemporality, InMemoryMetricReader, Sum
 
 from barnacle_trio import (
+    ChildSpec,
     RemoteError,
     RestartPolicy,
     aio,
@@ -148,6 +149,19 @@ async def test_last_export_has_a_function_that_only_failed(autojump_clock, backe
         nursery.cancel_scope.cancel()
 
     assert backend.export("function.runs", "result") == {"ok": 0, "error": 1, "cancelled": 0}
+
+
+async def test_task_crashes_are_not_counted_again_by_the_next_node(autojump_clock, backend):
+    async def crash(*, task_status):
+        task_status.started()
+        await fail()
+
+    for crashes in (1, 2, 3):
+        async with open_node() as node:
+            backend.observe(node)
+            await supervise(ChildSpec("tail", crash, restart="temporary"))
+            await trio.sleep(MEASURE_INTERVAL + 1)
+            assert backend.export("task.crashes", "task") == {"tail": crashes}
 
 
 async def test_counters_continue_after_a_child_restarts(autojump_clock, backend):

@@ -207,7 +207,7 @@ async def test_singletons_are_exported_only_while_there_are_some(autojump_clock,
         def exported():
             return metrics.prometheus_text(node), generate_latest(registry).decode()
 
-        assert "singleton" not in "".join(exported())
+        assert "barnacle_singletons" not in "".join(exported())
         async with trio.open_nursery() as nursery:
             for name, at_least in (("a", 1), ("b", 2), ("c", 2)):
                 run = partial(node.run_singleton, name, trio.sleep_forever, at_least=at_least)
@@ -222,7 +222,7 @@ async def test_singletons_are_exported_only_while_there_are_some(autojump_clock,
             nursery.cancel_scope.cancel()
 
         await trio.sleep(6)
-        assert "singleton" not in "".join(exported())
+        assert "barnacle_singletons" not in "".join(exported())
 
 
 # -- Reading metrics -------------------------------------------------------------------------------
@@ -332,6 +332,8 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
     # This series does not exist until a peer has answered a probe.
     labels["barnacle_slowest_answer_seconds"] = TARGET_LABELS
     labels["barnacle_certificate_expiry_timestamp_seconds"] = TARGET_LABELS  # only with TLS
+    for name in ("barnacle_task_crashes_total", "barnacle_crashing_tasks"):  # only after a crash
+        labels[name] = {"kind", "task", *TARGET_LABELS}
     used = set()
     for expression in expressions():
         names = re.findall(r"barnacle_\w+", expression)
@@ -360,7 +362,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 15
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 16
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 

@@ -140,6 +140,14 @@ def test_functions_and_their_problems(cluster):
     assert errors == []
 
 
+def test_task_that_keeps_crashing(cluster):
+    page = cluster.open(SHOP, barnacle_options={"crashing_task": "<i>y</i>"})
+    expect(page.locator("#headline")).to_contain_text("A task keeps crashing")
+    expect(page.locator("#findings")).to_contain_text("the task <i>y</i> has failed")
+    expect(page.locator("#findings")).to_contain_text("raised ConnectionRefusedError")
+    expect(page.locator("#findings i")).to_have_count(0)
+
+
 def test_singletons(cluster):
     markup = "<i>y</i><img src=x onerror=alert(1)>" + "W" * 500
     options = {"member": True, "singletons": [(markup, 3), ("reports", 1), ("reports", 1)]}

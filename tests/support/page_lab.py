@@ -19,12 +19,15 @@ import trio
 from barnacle_trio import (
     Atom,
     BarnacleError,
+    ChildSpec,
     DiscoveryError,
     FixedPort,
+    _crashes,
     merge,
     open_barnacle,
     open_node,
     remote,
+    supervise,
 )
 from barnacle_trio.page import serve_page
 from tests.support.programs import require_program
@@ -142,6 +145,12 @@ async def keep_calling(node, function, argument, timeout):
         await trio.sleep(0.02)
 
 
+async def crash(*, task_status):
+    task_status.started()
+    await trio.lowlevel.checkpoint()
+    raise ConnectionRefusedError
+
+
 async def run_commands(nodes, everybody):
     """Run the commands that arrive on standard input.
 
@@ -176,6 +185,7 @@ async def main(
     member=False,
     singletons=(),
     merge_error=None,
+    crashing_task=None,
     **options,
 ):
     """Print the port of the page (0 if there is none), and run nodes until standard input ends.
@@ -185,6 +195,7 @@ async def main(
     Each node ``serves`` some `FUNCTIONS`, and has a task for each item of ``calls``, which holds
     the arguments of `keep_calling`. ``merge_error`` adds a source that fails: "timeout" or "bug".
     Each node also runs ``singletons``, which are pairs of a name and ``at_least``.
+    ``crashing_task`` is the name of a supervised child that always crashes.
     """
     strategy = Registry(everybody)
     if merge_error is not None:
@@ -207,6 +218,9 @@ async def main(
             for singleton, at_least in singletons:
                 run = partial(node.run_singleton, singleton, trio.sleep_forever, at_least=at_least)
                 nursery.start_soon(run)
+        if crashing_task is not None:
+            _crashes.MIN_ALARM_SECONDS = 0
+            await nursery.start(supervise, ChildSpec(crashing_task, crash))
         page_port = 0
         if page is not None:
             page_port = await nursery.start(partial(serve_page, nodes[names[0]], port=0, **page))

@@ -1,0 +1,112 @@
+"""Records the crashes of supervised children and singleton jobs, for the status and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from typing import Literal, NamedTuple
+
+import trio
+
+from ._errors import leaf_exceptions
+from ._formatting import one_line
+from ._util.containers import BoundedDict
+from ._util.logs import CRASH_INTERVAL, LogLimiter
+
+# Seconds for which a task must run without a crash to count as healthy.
+STEADY_RUN_TIME = 60.0
+# A task "keeps crashing" once it has reached both of these limits without a steady run. A count is
+# not enough, because an outage of one second already causes four crashes.
+MIN_ALARM_CRASHES = 3
+MIN_ALARM_SECONDS = 30.0
+
+MAX_REPORTED_TASKS = 100  # A program may use a new name for each task.
+LOG_BURST = 3  # lines of one kind that are logged before the rate limit applies
+MAX_LOGGED_KINDS = 1000
+
+
+class TaskName(NamedTuple):
+    """Identifies a task in the status. Its fields are also the labels of the metrics."""
+
+    kind: Literal["child", "singleton"]
+    task: str
+
+
+class CrashStreak:
+    """The crashes of a task since its last steady run."""
+
+    def __init__(self, name: TaskName) -> None:
+        self.name = name
+        self._count = 0
+        self._first_crash_at = inf
+        self._last_outcome = ""
+        self._running_since = inf
+
+    def record_start(self, now: float) -> None:
+        self._running_since = now
+
+    def record_crash(self, outcome: str, now: float) -> None:
+        """Record a crash. ``outcome`` is a phrase like that of `describe_outcome`."""
+        if self._count == 0 or self._is_steady(now):
+            self._count = 0
+            self._first_crash_at = now
+        self._count += 1
+        self._last_outcome = outcome
+        self._running_since = inf
+
+    def is_alarming(self, now: float) -> bool:
+        """Return whether the task keeps crashing."""
+        if self._count < MIN_ALARM_CRASHES or self._is_steady(now):
+            return False
+        return min(now, self._running_since) - self._first_crash_at >= MIN_ALARM_SECONDS
+
+    def describe(self) -> str:
+        noun = "task" if self.name.kind == "child" else "singleton"
+        summary = f"the {noun} {self.name.task} has failed {self._count} times in a row"
+        return f"{summary}. The last run {self._last_outcome}: see the log"
+
+    def _is_steady(self, now: float) -> bool:
+        return now - self._running_since >= STEADY_RUN_TIME
+
+
+def describe_outcome(error: Exception | None) -> str:
+    """Say how a run has ended, without the exception's message, which may contain a secret."""
+    if error is None:
+        return "returned"
+    types = dict.fromkeys(type(leaf).__name__ for leaf in leaf_exceptions(error))
+    return f"raised {one_line(', '.join(types))}"
+
+
+class ProgramCrashes:
+    """The crashes in one Trio run. A supervisor belongs to no node, so all nodes report these."""
+
+    def __init__(self) -> None:
+        self.children: dict[CrashStreak, None] = {}  # an ordered set
+        # These two outlive the children, because a nested supervisor replaces its children each
+        # time that it is restarted.
+        self.totals: BoundedDict[TaskName, int] = BoundedDict(MAX_REPORTED_TASKS)
+        self.log_limiter = LogLimiter(CRASH_INTERVAL, burst=LOG_BURST, max_kinds=MAX_LOGGED_KINDS)
+
+    @contextmanager
+    def include_child(self, streak: CrashStreak) -> Iterator[None]:
+        self.children[streak] = None
+        try:
+            yield
+        finally:
+            del self.children[streak]
+
+    def count(self, name: TaskName) -> None:
+        self.totals[name] = self.totals.get(name, 0) + 1
+
+
+_program_crashes: trio.lowlevel.RunVar[ProgramCrashes] = trio.lowlevel.RunVar("program crashes")
+
+
+def program_crashes() -> ProgramCrashes:
+    """Return the record of the current Trio run."""
+    try:
+        return _program_crashes.get()
+    except LookupError:
+        _program_crashes.set(ProgramCrashes())
+        return _program_crashes.get()
