@@ -209,6 +209,7 @@ async def test_timeout_starts_only_when_the_drain_has_ended(autojump_clock, nurs
 
     async def call_slow():
         results.append(await caller.run(slow.options(timeout=200)))
+        await caller.drain()
 
     async def crash_once_during_the_drain():
         await trio.sleep(31 if trio.current_time() < 31 else math.inf)
