@@ -149,7 +149,12 @@ async def test_barnacle_child_ends_after_any_drain(drained, restart, autojump_cl
     assert (len(barnacles), errors(caplog)) == (1, [])
 
 
-@pytest.mark.parametrize(("work", "drains"), [(read_shared_mailbox, True), (call, False)])
+async def read_later(app):
+    await trio.sleep(5)
+    await read_shared_mailbox(app)
+
+
+@pytest.mark.parametrize(("work", "drains"), [(read_later, True), (call, False)])
 async def test_supervisor_outside_the_block_of_the_node_ends(work, drains, autojump_clock):
     with trio.fail_after(600):
         async with trio.open_nursery() as nursery, open_app() as app:
@@ -219,7 +224,7 @@ async def test_timeout_starts_only_when_the_drain_has_ended(autojump_clock, nurs
     async with open_memory_nodes(A, B) as (node, caller):
         await caller.connect(A)
         nursery.start_soon(call_slow)
-        children = child(node.serve, slow), child(crash_once_during_the_drain)
+        children = child(node.serve, slow, restart="transient"), child(crash_once_during_the_drain)
         with pytest.RaisesGroup(BarnacleCrashed):
             await supervise_through_drain(partial(node.drain, 600), *children)
     assert results == ["done"]
