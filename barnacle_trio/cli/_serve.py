@@ -18,13 +18,14 @@ from cyclopts import Parameter
 from barnacle_trio import ConfigurationError
 from barnacle_trio._platform.processes import after_fork_in_child
 from barnacle_trio._util.environment import read_variable
+from barnacle_trio._util.stop_signals import stop_handlers
 from barnacle_trio._util.validation import check_seconds
 from barnacle_trio.blocking._hosts import green_thread_library
 from . import _django as django
 from ._lifespan import Lifespan, check_lifespan_target
 from ._modules import check_target, load_functions, reporting_user_errors
 from ._options import NodeFlags, RepeatedOption, Verbose
-from ._shutdown import limiting_exit_after_error, stop_handlers, warn_about_new_handlers
+from ._shutdown import limiting_exit_after_error, warn_about_new_handlers
 from ._worker import UserProgram, run_worker
 from ._worker_log import WorkerLog
 from ._worker_settings import WorkerSettings, parse_limit, parse_page_address

@@ -25,10 +25,10 @@ from barnacle_trio import (
     open_barnacle,
     open_node,
 )
+from barnacle_trio._util.stop_signals import REPEATED_SIGNAL_SECONDS
 from barnacle_trio.cli._console import CommandError
 from barnacle_trio.cli._lifespan import Lifespan
 from barnacle_trio.cli._modules import load_functions
-from barnacle_trio.cli._shutdown import REPEATED_SIGNAL_SECONDS
 from barnacle_trio.cli._worker_log import _is_console
 from tests.blocking.programs import require_modules
 from tests.cli import served
