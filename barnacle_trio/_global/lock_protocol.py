@@ -18,7 +18,7 @@ from barnacle_trio.etf import Atom, Pid
 from barnacle_trio.etf._encode import canonical
 
 # The limit on locks that one node's processes can hold here. A lock counts once per owner.
-MAX_LOCKS_PER_NODE = 20_000
+MAX_LOCKS_PER_NODE = 21_000
 # Longer keys are replaced by their digest, so that peers cannot exhaust memory.
 MAX_KEY_BYTES = 64
 
