@@ -12,7 +12,6 @@ start Elixir in another terminal:
 With `elixir/python.ex`, `Python.run(:draw, [600, 400])` uses any node that serves the function.
 """
 
-import signal
 import sys
 from pathlib import Path
 
@@ -48,14 +47,11 @@ def draw(width: int, height: int) -> str:
 async def main() -> None:
     async with (
         open_node("py@127.0.0.1", cookie="my_cookie") as node,
+        node.drain_on_signal(),
         trio.open_nursery() as nursery,
     ):
         await nursery.start(node.serve, draw)
         print(f"{node.name} is ready", flush=True)
-
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-            await anext(signals)
-        nursery.cancel_scope.cancel("received a signal")
 
 
 if __name__ == "__main__":

@@ -15,7 +15,6 @@ Then run this program until Ctrl-C. Pass node names, or none to find all nodes o
     bye
 """
 
-import signal
 import sys
 
 import trio
@@ -29,14 +28,10 @@ async def main(*names: str) -> None:
     async with (
         become_node("py@127.0.0.1", cookie="my_cookie") as node,
         open_barnacle(strategy, node, poll_interval=1) as barnacle,
-        trio.open_nursery() as nursery,
+        node.drain_on_signal(),
     ):
         print(f"{node.name} looks for", *(names or ["every node of this machine"]), flush=True)
-        nursery.start_soon(print_events, node, barnacle)
-
-        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-            await anext(signals)
-        nursery.cancel_scope.cancel("received a signal")
+        await print_events(node, barnacle)
     print("bye")
 
 

@@ -46,14 +46,10 @@ def store(reading: int) -> None:
     print("stored")
 """
 
-# The listener of the manual has no signal handler, so this takes the place of its wait.
-WAIT_FOR_SIGNAL = """import signal
-            with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-                await anext(signals)"""
-
 SHOP = "-m examples.shop shop_1 0 orders.db"
 DRAIN = "examples/drain.py"
 NOMAD = "examples/nomad/main.py"
+NOMAD_WORK = "sleep_forever()\n"
 
 
 @pytest.fixture
@@ -63,7 +59,9 @@ async def options(tmp_path):
     listener = block_with("python", "def record(events").text
     for name, source in {
         "sensor.py": block_with("python", "def send_readings").text,
-        "listener.py": listener.replace("await barnacle.wait_for_nodes(1)", WAIT_FOR_SIGNAL),
+        "listener.py": listener.replace(
+            "await barnacle.wait_for_nodes(1)", "await trio.sleep_forever()"
+        ),
         "peer.py": PEER,
     }.items():
         (tmp_path / name).write_text(source, encoding="utf-8")
@@ -102,7 +100,7 @@ def replace_once(file, old, new):
         pytest.param(DRAIN, "peer.py", "greeted", id="drain.py, peer"),
         pytest.param(SHOP, "examples/shop/queue.py", "Your work goes here", id="shop, work"),
         pytest.param(SHOP, "examples/shop/orders.py", "fetchall", id="shop, storage"),
-        pytest.param(NOMAD, NOMAD, "sleep_forever", id="nomad"),
+        pytest.param(NOMAD, NOMAD, NOMAD_WORK, id="nomad"),
         pytest.param("sensor.py", "peer.py", "stored", id="shutdown.md, peer"),
         pytest.param("listener.py", "listener.py", "if isinstance", id="shutdown.md, listener"),
     ],
@@ -127,23 +125,25 @@ async def test_service_outlasts_fake_database_outage(command, file, fragment, op
         assert "Traceback" not in result.err
 
 
-@pytest.mark.parametrize(
-    ("file", "fragment", "statement", "ready_line"),
-    [
-        (DRAIN, "for peer in", "await fail_in_cleanup()", "waiting"),
-        (DRAIN, "Close your database", "use_database()", "is up"),
-        (NOMAD, "sleep_forever", "await fail_in_cleanup()", "waiting"),
-    ],
-)
-async def test_fake_database_error_in_cleanup_is_only_logged(
-    file, fragment, statement, ready_line, options, tmp_path
-):
-    insert_before(tmp_path / file, fragment, statement)
-    async with run_python(file, **options) as service:
-        await service.line(ready_line)
+async def test_fake_database_error_in_nomad_cleanup_is_only_logged(options, tmp_path):
+    insert_before(tmp_path / NOMAD, NOMAD_WORK, "await fail_in_cleanup()")
+    async with run_python(NOMAD, **options) as service:
+        await service.line("waiting")
         result = await service.end()
 
     assert result.code == 0, result
+    assert "the database is restarting" in result.err
+
+
+async def test_fake_database_error_in_cleanup_is_raised_after_the_shutdown(options, tmp_path):
+    insert_before(tmp_path / DRAIN, "for peer in", "await fail_in_cleanup()")
+    insert_before(tmp_path / DRAIN, "Close your database", "print('closing')")
+    async with run_python(DRAIN, **options) as service:
+        await service.line("waiting")
+        result = await service.end()
+
+    assert (result.code, result.out.splitlines()[-1]) == (1, "closing"), result
+    assert "is leaving" in result.err
     assert "the database is restarting" in result.err
 
 

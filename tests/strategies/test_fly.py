@@ -242,7 +242,7 @@ def test_example_files_are_consistent():
     # The program itself must receive the signal, and must have enough time to drain.
     assert ast.literal_eval(dockerfile.rpartition("CMD ")[2])[-1] == "main.py"
     assert settings["kill_signal"] == "SIGTERM"
-    (grace,) = re.findall(r"drain\(grace=(\d+)\)", main)
+    (grace,) = re.findall(r"drain_on_signal\(grace=(\d+)\)", main)
     assert int(grace) < int(settings["kill_timeout"].removesuffix("s"))
     # A machine that was stopped for lack of traffic would drop out of the cluster.
     assert not {"http_service", "services"} & settings.keys()
