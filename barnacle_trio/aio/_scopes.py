@@ -35,7 +35,7 @@ async def enter_scope(scope: trio.CancelScope, guest: GuestRun) -> AsyncIterator
                 raise
             finally:
                 is_open = False
-                guest.cancel(waiting)
+                waiting.cancel()  # From now on, `scope` catches no cancellation.
     except TimeoutError:
         if not was_cancelled:  # The block itself has raised it.
             raise

@@ -64,16 +64,22 @@ async def test_nested_tasks_are_cancelled_before_their_calls_fail():
         await serving
 
 
+@pytest.mark.parametrize("task", ["same", "child"])
 @in_loop
-async def test_cleanup_under_a_lock_is_not_interrupted():
+async def test_cleanup_under_a_lock_is_not_interrupted(task):
     log = []
-    async with open_memory_nodes(A) as (a,), a.drain_on_signal(60), a.lock("leader"):
-        try:
-            stop()
-            await wait_forever()
-        finally:
-            await asyncio.sleep(0.5)
-            log.append("saved")
+
+    async def lead():
+        async with a.lock("leader"):
+            try:
+                stop()
+                await wait_forever()
+            finally:
+                await asyncio.sleep(0.5)
+                log.append("saved")
+
+    async with open_memory_nodes(A) as (a,), a.drain_on_signal(60), asyncio.TaskGroup() as tasks:
+        await (lead() if task == "same" else tasks.create_task(lead()))
 
     assert log == ["saved"]
 
