@@ -18,6 +18,8 @@ LINUX = sys.platform == "linux"
 WINDOWS = sys.platform == "win32"
 WINE = WINDOWS and hasattr(ctypes.windll.ntdll, "wine_get_version")
 
+TCP_RTO_MAX_MS = 44  # Linux's number for this socket option
+
 HOME_VARIABLE = "USERPROFILE" if WINDOWS else "HOME"
 
 MAX_TEMP_FOLDER_BYTES = 60
@@ -47,6 +49,19 @@ def needs_linux(feature):
 def needs_posix(feature):
     """Skip the test on Windows, which lacks the feature."""
     return pytest.mark.skipif(WINDOWS, reason=f"it needs POSIX: {feature}")
+
+
+def _can_cap_retransmission_delay():
+    with socket.socket() as sock:
+        try:
+            return LINUX and sock.getsockopt(socket.IPPROTO_TCP, TCP_RTO_MAX_MS) > 0
+        except OSError:
+            return False
+
+
+needs_retransmission_cap = pytest.mark.skipif(
+    not _can_cap_retransmission_delay(), reason="it needs Linux 6.15: TCP_RTO_MAX_MS"
+)
 
 
 def not_under_wine(limitation):
