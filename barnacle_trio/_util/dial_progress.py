@@ -2,6 +2,7 @@
 
 The code that performs a step calls `begin_step`. It finds the dial through a context variable,
 because some steps lie behind `PortMapper.lookup`, a public protocol that has no argument for it.
+For the same reason, a step learns from `extra_seconds` that the user has given the dial more time.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ DescribeStep: TypeAlias = Callable[[], DialStep]
 
 
 class DialProgress:
-    """The current step of one dial, and the slowest step before it."""
+    """The current step of one dial, and the slowest step before it. See also `extra_seconds`."""
 
-    def __init__(self) -> None:
+    def __init__(self, extra_seconds: float) -> None:
+        self.extra_seconds = extra_seconds
         self.started_at = trio.current_time()
         self._current: DescribeStep | None = None
         self._current_since = self.started_at
@@ -81,6 +83,12 @@ def begin_step(describe: DescribeStep) -> None:
     progress = _progress.get()
     if progress is not None:
         progress.begin(describe)
+
+
+def extra_seconds() -> float:
+    """Return the seconds by which the timeout of the current task's dial exceeds the default."""
+    progress = _progress.get()
+    return 0.0 if progress is None else progress.extra_seconds
 
 
 def is_dialling() -> bool:

@@ -10,7 +10,7 @@ import trio
 from barnacle_trio._errors import BarnacleError
 from barnacle_trio._util.dial_progress import begin_step
 from . import _wire as wire
-from ._client import QUERY_TIMEOUT, fetch_names, lookup, query_step, timeout_error
+from ._client import QUERY_TIMEOUT, fetch_names, lookup, lookup_timeout, query_step, timeout_error
 
 # How many single queries to one host may be in flight before a list is requested. A list costs a
 # port mapper as much as four to five queries, however many names it has: OTP's port mapper searches
@@ -117,7 +117,8 @@ class HostLookups:
             return shared is not None and shared.sent.is_set()
 
         begin_step(lambda: query_step(self._host, self._port, connected=is_connected()))
-        with trio.move_on_after(QUERY_TIMEOUT) as scope:
+        timeout = lookup_timeout()
+        with trio.move_on_after(timeout) as scope:
             while True:
                 shared = self._pending_list
                 is_fresh = shared is None or not shared.sent.is_set()
@@ -129,14 +130,14 @@ class HostLookups:
                             self._fetch_list, shared, SHARED_LIST_TIMEOUT
                         )
                     else:
-                        await self._fetch_list(shared, QUERY_TIMEOUT)
+                        await self._fetch_list(shared, timeout)
 
                 await shared.done.wait()
                 if shared.answered:
                     if is_fresh or (shared.response is not None and name in shared.response.names):
                         return shared.response
-                    scope.deadline = trio.current_time() + QUERY_TIMEOUT
-        raise timeout_error(self._host, self._port, QUERY_TIMEOUT, connected=is_connected())
+                    scope.deadline = trio.current_time() + timeout
+        raise timeout_error(self._host, self._port, timeout, connected=is_connected())
 
     async def _fetch_list(self, shared: _SharedList, seconds: float) -> None:
         with shared.scope:

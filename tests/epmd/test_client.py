@@ -143,8 +143,8 @@ async def test_invalid_host_is_unreachable(host):
 
 
 async def test_self_connect_counts_as_refused(monkeypatch, port):
-    def bound(family):
-        sock = socket.socket(family)
+    def bound(*arguments):
+        sock = socket.socket(*arguments)
         sock.bind(("127.0.0.1", port))
         return trio.socket.from_stdlib_socket(sock)
 
@@ -153,20 +153,21 @@ async def test_self_connect_counts_as_refused(monkeypatch, port):
         await names("127.0.0.1", port)
 
 
-async def test_connect_is_retried_each_second(autojump_clock, monkeypatch):
+async def test_unanswered_connect_is_replaced(autojump_clock, monkeypatch):
     opened = []
     open_socket = trio.socket.socket
 
-    def count(family):
+    def count(*arguments):
         opened.append(round(trio.current_time()))
-        return open_socket(family)
+        return open_socket(*arguments)
 
     with black_hole() as port:
         monkeypatch.setattr(trio.socket, "socket", count)
         with pytest.raises(_errors.PeerUnreachable, match="did not answer"):
             await names("127.0.0.1", port)
+    # The kernel repeats each SYN after a second.
     # Windows needs more than two seconds to report a refusal, so its later attempts last longer.
-    assert opened == ([0, 1, 4] if WINDOWS else [0, 1, 2, 3, 4])
+    assert opened == ([0, 1, 4] if WINDOWS else [0, 1, 3])
 
 
 async def test_timeout_of_dial_does_not_blame_its_finished_lookup(autojump_clock):

@@ -9,7 +9,7 @@ import trio
 
 from barnacle_trio._platform import listeners
 from barnacle_trio._platform.interfaces import external_addresses
-from barnacle_trio._util import accepting, sockets
+from barnacle_trio._util import accepting, connecting, sockets
 from barnacle_trio.epmd import _client, _server, names
 from tests.support.platforms import LINUX, WINDOWS
 from tests.support.ports import free_port
@@ -172,7 +172,7 @@ async def test_late_refusal_is_awaited_if_another_address_has_the_port(monkeypat
 
     with trio.socket.socket() as sock:
         monkeypatch.setattr(type(sock), "connect", connect)
-    monkeypatch.setattr(_client, "CONNECT_RETRY_INTERVAL", 2.5)
+    monkeypatch.setattr(connecting, "CONNECT_RETRY_INTERVAL", 2.5)
     with (
         sockets.listen(LOOPBACK, 0) as listener,
         trio.fail_after(_client.QUERY_TIMEOUT),

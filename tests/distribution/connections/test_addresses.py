@@ -3,7 +3,7 @@
 import os
 import sys
 from contextlib import contextmanager
-from errno import ECONNREFUSED, EHOSTUNREACH, ENETUNREACH
+from errno import ECONNREFUSED, EHOSTUNREACH, ENETUNREACH, ETIMEDOUT
 from functools import partial
 from itertools import permutations
 
@@ -11,12 +11,15 @@ import pytest
 import trio
 
 from barnacle_trio import FixedPort, NodeName, NodeOptions, PeerUnreachable, open_node
+from barnacle_trio._platform.sockets import CONNECT_RETRY_INTERVAL
 from barnacle_trio._util import connecting
 from barnacle_trio._util.accepting import AcceptErrorLog, close_listener, serve_listener
 from barnacle_trio._util.connecting import (
     ATTEMPT_DELAY,
     MAX_CONCURRENT_ATTEMPTS,
-    TCP_ATTEMPT_TIMEOUT,
+    MAX_KEPT_ATTEMPTS,
+    OVERLAP_DELAY,
+    REFUSAL_DELAY,
 )
 from barnacle_trio._util.sockets import listen
 from barnacle_trio.blocking._reachability import _lacks_port_mapper
@@ -25,7 +28,7 @@ from tests.lab.network import open_lan
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import listening, names_become
 from tests.support.erlang import require_erlangs
-from tests.support.platforms import WINDOWS, needs_posix
+from tests.support.platforms import needs_posix
 from tests.support.ports import free_port
 from tests.support.process import PYTHON, run_program
 
@@ -42,6 +45,11 @@ def silent(count):
 async def refuse():
     await trio.lowlevel.checkpoint()
     raise ConnectionRefusedError("refused")
+
+
+async def refuse_after(seconds):
+    await trio.sleep(seconds)
+    await refuse()
 
 
 async def fail(number, text):
@@ -108,14 +116,12 @@ def assert_duration(seconds):
     [
         ([*silent(1), LIVE_ADDRESS], [trio.lowlevel.checkpoint], ATTEMPT_DELAY),
         ([*silent(15), LIVE_ADDRESS], [trio.lowlevel.checkpoint], 15 * ATTEMPT_DELAY),
-        # A silent attempt is retried after a second. So is a refusal, if others are silent.
-        ([LIVE_ADDRESS], [trio.sleep_forever, trio.lowlevel.checkpoint], TCP_ATTEMPT_TIMEOUT),
-        (
-            [LIVE_ADDRESS, *silent(8)],
-            [trio.sleep_forever, trio.lowlevel.checkpoint],
-            TCP_ATTEMPT_TIMEOUT,
-        ),
-        ([LIVE_ADDRESS, *silent(1)], [refuse, trio.lowlevel.checkpoint], TCP_ATTEMPT_TIMEOUT),
+        # A silent attempt gets a second one. A refusal is retried if other addresses are silent.
+        ([LIVE_ADDRESS], [trio.sleep_forever, trio.lowlevel.checkpoint], OVERLAP_DELAY),
+        ([LIVE_ADDRESS, *silent(8)], [trio.sleep_forever, trio.lowlevel.checkpoint], OVERLAP_DELAY),
+        ([LIVE_ADDRESS, *silent(1)], [refuse, trio.lowlevel.checkpoint], REFUSAL_DELAY),
+        # The kernel gives up on the first attempt.
+        ([LIVE_ADDRESS], [partial(fail, ETIMEDOUT, "timed out"), trio.lowlevel.checkpoint], 0),
     ],
 )
 async def test_answering_address_is_reached(addresses, answers, seconds, hosts, autojump_clock):
@@ -128,21 +134,51 @@ async def test_answering_address_is_reached(addresses, answers, seconds, hosts, 
 async def test_many_silent_addresses(hosts, autojump_clock):
     with trio.fail_after(7):
         await hosts.connect([*silent(MAX_CONCURRENT_ATTEMPTS + 6), LIVE_ADDRESS])
-    assert hosts.peak <= MAX_CONCURRENT_ATTEMPTS
+    assert hosts.peak <= MAX_CONCURRENT_ATTEMPTS + MAX_KEPT_ATTEMPTS
 
 
 async def test_silent_addresses_are_retried(hosts, autojump_clock):
-    interval = 2.5 if WINDOWS else 1
-    addresses = silent(6)
+    addresses = silent(MAX_KEPT_ATTEMPTS + 2)
     start = trio.current_time()
-    with trio.move_on_after(4.9):
+    with trio.move_on_after(6.9):
         await hosts.connect(addresses)
+
     for turn, address in enumerate(addresses):
-        first = start + turn * ATTEMPT_DELAY
-        attempts = [first + again * interval for again in range(5)]
-        expected = [at for at in attempts if at < start + 4.9]
-        assert hosts.started(address) == pytest.approx(expected)
-    assert hosts.peak == len(addresses)
+        delays = [again * CONNECT_RETRY_INTERVAL for again in range(5)]
+        if turn < MAX_KEPT_ATTEMPTS:
+            delays = [0, *(OVERLAP_DELAY + delay for delay in delays)]
+        attempts = [start + turn * ATTEMPT_DELAY + delay for delay in delays]
+        assert hosts.started(address) == pytest.approx([at for at in attempts if at < start + 6.9])
+    assert hosts.peak == len(addresses) + MAX_KEPT_ATTEMPTS
+
+
+@pytest.mark.parametrize(("address", "sockets"), [("10.0.0.1", 2), ("127.0.0.1", 1)])
+async def test_sockets_for_a_silent_address(address, sockets, hosts, autojump_clock):
+    with trio.move_on_after(600):
+        await hosts.connect([address])
+    assert hosts.peak == sockets
+
+
+@pytest.mark.parametrize("retry", [True, False])
+@pytest.mark.parametrize("round_trip", [1.2, 3, 30])
+@pytest.mark.parametrize("others", [0, 3])
+async def test_slow_answer_is_awaited(others, round_trip, retry, hosts, autojump_clock):
+    hosts.answers[LIVE_ADDRESS] = [partial(trio.sleep, round_trip)]
+    with trio.fail_after(60), assert_duration(others * ATTEMPT_DELAY + round_trip):
+        await hosts.connect([*silent(others), LIVE_ADDRESS], retry=retry)
+    assert len(hosts.streams) == 1
+
+
+async def test_slow_refusals_end_the_dial(hosts, autojump_clock):
+    addresses = silent(2)
+    hosts.answers |= {address: [partial(refuse_after, 3)] for address in addresses}
+    with trio.fail_after(60), pytest.raises(ConnectionRefusedError):
+        await hosts.connect(addresses)
+
+
+async def test_cancellation_is_not_wrapped_in_a_group(hosts, autojump_clock):
+    with trio.move_on_after(1), pytest.raises(trio.Cancelled):
+        await hosts.connect(silent(1))
 
 
 @pytest.mark.parametrize("retry", [True, False])
@@ -200,12 +236,9 @@ async def test_fake_host_without_ipv6_route_lacks_port_mapper(hosts, monkeypatch
 
 
 async def test_retry_clears_earlier_refusal(hosts, autojump_clock):
-    async def refuse_late():
-        await trio.sleep(TCP_ATTEMPT_TIMEOUT / 2)
-        await refuse()
-
     one, other = silent(2)
-    hosts.answers |= {one: [refuse, trio.sleep_forever], other: [trio.sleep_forever, refuse_late]}
+    late_refusal = partial(refuse_after, 1.5 * REFUSAL_DELAY)
+    hosts.answers |= {one: [refuse, trio.sleep_forever], other: [late_refusal]}
     with trio.move_on_after(5) as scope:
         await hosts.connect([one, other])
     assert scope.cancelled_caught
@@ -213,20 +246,18 @@ async def test_retry_clears_earlier_refusal(hosts, autojump_clock):
 
 async def test_no_retry_tries_each_address_once(hosts, autojump_clock):
     addresses = silent(6)
-    with (
-        assert_duration(5 * ATTEMPT_DELAY + TCP_ATTEMPT_TIMEOUT),
-        pytest.raises(OSError, match="within 2.5 s" if WINDOWS else "within 1 s"),
-    ):
+    hosts.answers[addresses[-1]] = [refuse]
+    with pytest.raises(trio.TooSlowError), trio.fail_after(60):
         await hosts.connect(addresses, retry=False)
     assert [address for address, _ in hosts.attempts] == addresses
-    with assert_duration(6 * ATTEMPT_DELAY):
+    with assert_duration(5 * ATTEMPT_DELAY):
         await hosts.connect([*addresses, LIVE_ADDRESS], retry=False)
 
 
 async def test_losing_socket_is_closed(hosts, autojump_clock):
     async def answer_at_the_same_moment():
         with trio.CancelScope(shield=True):
-            await trio.sleep(3 * ATTEMPT_DELAY)
+            await trio.sleep(1.5 * ATTEMPT_DELAY)
 
     first, second = silent(2)
     hosts.answers |= {address: [answer_at_the_same_moment] for address in (first, second)}
@@ -271,8 +302,8 @@ async def test_abandoned_sockets_are_closed(autojump_clock, monkeypatch):
     with trio.move_on_after(7) as scope:
         await connecting.connect_to_any(silent(40), PORT, retry=True)
     assert scope.cancelled_caught
-    assert peak == MAX_CONCURRENT_ATTEMPTS
-    assert created > MAX_CONCURRENT_ATTEMPTS
+    assert peak == MAX_CONCURRENT_ATTEMPTS + MAX_KEPT_ATTEMPTS
+    assert created > peak
     assert not still_open
 
 
