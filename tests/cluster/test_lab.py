@@ -12,6 +12,7 @@ from tests.lab import owners, scenarios
 from tests.lab.network import open_lan
 from tests.lab.scenarios import SCENARIOS, Trial
 from tests.support.cluster_history import Fault, History, choose_cut
+from tests.support.platforms import needs_retransmission_cap
 from tests.support.process import WAIT_TIMEOUT
 from tests.support.programs import require_program, skip_missing
 
@@ -22,6 +23,7 @@ BATCHES = {
     "bad networks": [
         partial(scenarios.lossy, seconds=20),
         scenarios.mtu_hole,
+        scenarios.slow_link,
         partial(scenarios.wall_clock, seconds=2),
         partial(scenarios.name_service, seconds=3),
     ],
@@ -33,7 +35,16 @@ BATCHES = {
     "random faults": [partial(scenarios.at_random, seconds=25)],
     "one owner at a time": [partial(owners.owners, seconds=20), partial(owners.takeover, rounds=1)],
 }
+NEWER_KERNELS = {
+    "packet loss": [
+        partial(scenarios.heavy_loss, seconds=25, nodes=4),
+        # These times leave a busy machine more slack than the defaults. Without a cap, TCP would
+        # retransmit 13 s and 25 s after the first loss, which is too early and too late.
+        partial(scenarios.outage, seconds=16.5, timeout=26, rounds=1, nodes=3),
+    ]
+}
 QUICK = {"crashes": [partial(scenarios.rolling_restart, rounds=1, mixed=False)]}
+ALL_BATCHES = QUICK | BATCHES | NEWER_KERNELS
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +59,12 @@ def require_lab_programs(request):
 
 @pytest.mark.needs_hosts
 @pytest.mark.parametrize(
-    "batch", [*QUICK, *(pytest.param(batch, marks=pytest.mark.slow) for batch in BATCHES)]
+    "batch",
+    [
+        *QUICK,
+        *(pytest.param(batch, marks=pytest.mark.slow) for batch in BATCHES),
+        pytest.param(*NEWER_KERNELS, marks=[pytest.mark.slow, needs_retransmission_cap]),
+    ],
 )
 async def test_clusters_under_faults(batch):
     """Run the scenarios of a batch concurrently, each on its own network."""
@@ -63,14 +79,14 @@ async def test_clusters_under_faults(batch):
             print(trial.history)  # pytest shows this if the test fails.
 
     async with trio.open_nursery() as nursery:
-        for scenario in (QUICK | BATCHES)[batch]:
+        for scenario in ALL_BATCHES[batch]:
             nursery.start_soon(run_one, scenario)
 
     assert not failures
 
 
 def test_every_scenario_is_in_a_batch():
-    runs = [run for batch in (QUICK | BATCHES).values() for run in batch]
+    runs = [run for batch in ALL_BATCHES.values() for run in batch]
     assert {getattr(run, "func", run).__name__ for run in runs} == set(SCENARIOS)
 
 

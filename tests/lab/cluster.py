@@ -102,12 +102,13 @@ class Cluster:
         if self.name_server is not None:
             discover = {"query": QUERY, "resolver": self.lan[DNS_HOST].address}
 
+        is_member = member.host.name in self._options.get("members", ())
         return {
             "name": member.name,
             "cookie": COOKIE,
             "discover": discover,
-            "node": {"member": member.host.name in self._options.get("members", ())},
             **{name: value for name, value in self._options.items() if name != "env"},
+            "node": {"member": is_member, **self._options.get("node", {})},
         }
 
     # -- Faults --
@@ -214,9 +215,9 @@ async def open_cluster(kinds, *, wire=None, seed=0, black_holes=0, with_dns=Fals
       seed: See `open_lan`.
       black_holes: The number of unresponsive addresses at the start of every node's peer list.
       with_dns: Add a host with a DNS server, which the Python nodes use for discovery.
-      options: ``env`` is the nodes' environment. ``barnacle`` and ``chatter`` configure Python
-        nodes. ``members`` lists the hosts with ``member=True``. ``owns`` lists the resources that
-        all nodes contend for, and ``turns`` holds the arguments of `contend`.
+      options: ``env`` is the nodes' environment. ``node``, ``barnacle`` and ``chatter`` configure
+        Python nodes. ``members`` lists the hosts with ``member=True``. ``owns`` lists the resources
+        that all nodes contend for, and ``turns`` holds the arguments of `contend`.
     """
     host_names = [*kinds, DNS_HOST] if with_dns else [*kinds]
     with (

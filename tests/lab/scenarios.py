@@ -55,7 +55,7 @@ class Trial:
     @asynccontextmanager
     async def cluster(self, kinds, *, timeout=30, poll=POLL_INTERVAL, **options):
         """Yield a cluster once it is a full mesh. On exit, check its history for errors."""
-        options["barnacle"] = {"poll_interval": poll}
+        options["barnacle"] = {"poll_interval": poll, **options.get("barnacle", {})}
         async with open_cluster(kinds, seed=self.seed, **options) as cluster:
             await cluster.start()
             await cluster.mesh(timeout)
@@ -144,6 +144,50 @@ async def lossy(trial, *, seconds=25, loss=5, delay=50, jitter=40):
     async with trial.cluster(hosts(3), wire=wire, timeout=60) as cluster:
         await trio.sleep(seconds)
         trial.record("false downs", len(cluster.history.since(0, "down")), 0)
+
+
+@scenario
+async def heavy_loss(trial, *, seconds=120, loss=30, nodes=10):
+    """Drop many packets. With Linux 6.15, hardly any connection may be lost."""
+    async with trial.cluster(hosts(nodes)) as cluster:
+        with (
+            cluster.record_fault(f"{loss} % loss", whole=cluster.members) as fault,
+            cluster.lan.lose(loss, *cluster.members),
+        ):
+            await trio.sleep(seconds)
+        trial.record("false downs", len(cluster.history.since(fault.begin, "down")), 2)
+
+
+@scenario
+async def outage(trial, *, seconds=5, timeout=10, rounds=5, nodes=4):
+    """Drop all packets, within ``failure_timeout``. With Linux 6.15, no connection may be lost."""
+    async with trial.cluster(hosts(nodes), node={"failure_timeout": timeout}) as cluster:
+        pairs = list(itertools.permutations(cluster.members, 2))
+        for _ in range(rounds):
+            await trio.sleep(trial.rng.uniform(0, 3))  # Vary the time since the last tick.
+            with cluster.record_fault("outage", between=pairs), cluster.lan.cut(*pairs):
+                await trio.sleep(seconds)
+            await trio.sleep(timeout - seconds + 1)
+        trial.record("false downs", len(cluster.history.since(0, "down")), 0)
+
+
+@scenario
+async def slow_link(trial, *, round_trip=1.2, timeout=7):
+    """Delay all packets. Nodes must connect, and do so again after a restart."""
+    async with trial.cluster(
+        hosts(2),
+        wire={"delay": 1000 * round_trip / 2},
+        timeout=60,
+        node={"connect_timeout": timeout},
+        barnacle={"dial_timeout": timeout},
+    ) as cluster:
+        started_at = cluster.history.since(0, "start")[-1].at
+        trial.record("connected, s", cluster.history.now - started_at, 6 * round_trip)
+
+        with cluster.record_fault("b is restarted", whole="b") as fault:
+            await cluster.end("b")
+            await cluster.start("b")
+        trial.record("connected again, s", await cluster.mesh(60) - fault.end, 6 * round_trip)
 
 
 @scenario
