@@ -131,7 +131,7 @@ async def test_restarted_node_reconnects_quickly(autojump_clock, network):
             async with network.open_node("b@h"):
                 began = trio.current_time()
                 await barnacle.wait_for_nodes(1)
-                assert trio.current_time() - began <= 1.2, "a lookup detects the restart"
+                assert trio.current_time() - began < 1
                 await trio.sleep(31)
             await barnacle.nodes.wait_value(frozenset())
             await trio.sleep(2)
