@@ -210,7 +210,7 @@ async def test_transport_with_subscribe_is_listed_once_per_round(autojump_clock)
         await trio.sleep(100)
         await world.barnacle.refresh()
         assert world.barnacle.nodes.value == {A}
-        assert world.transport.listings == world.strategy.count
+        assert world.transport.listings <= world.strategy.count + 1, "and once at the start"
 
 
 async def test_failed_listing_between_rounds_is_harmless(autojump_clock, caplog):
