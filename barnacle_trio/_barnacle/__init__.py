@@ -11,7 +11,7 @@ question                decided in                      carried out in
 ======================  ==============================  =====================
 when is the next round  `pacing.py`                     `poller.py`
 who is dialled, when    `plan.py`, `dial_queue.py`      `dials.py`
-who is kept, unlisted   `assumed_peers.py`              `connections.py`
+who is kept in outages  `assumed_peers.py`              `connections.py`
 who is disconnected     `pruning.py`                    `connections.py`
 which failures to log   `logged_failures.py`            `dials.py`
 ======================  ==============================  =====================

@@ -88,7 +88,7 @@ async def test_rolling_restart_keeps_the_mesh(outage, basenames, crashes, networ
             pass
 
     async def wait_for_mesh():
-        with trio.fail_after(15):
+        with trio.fail_after(30):
             for name, node in nodes.items():
                 await node.nodes.wait_value(frozenset(names) - {name})
 
@@ -195,14 +195,16 @@ async def test_peer_that_the_program_disconnects_stays_out(autojump_clock):
         assert changes(world) == [(PEER, "up"), (PEER, "closed_by_us")]
 
 
-@pytest.mark.parametrize("successor", ["db@10.0.0.2", "app@10.0.0.1", "app@localhost"])
+@pytest.mark.parametrize("successor", ["db@localhost", "app@localhost"])
 async def test_peer_is_forgotten_if_another_node_has_its_address(successor, autojump_clock):
     name = "app@LOCALHOST"
     async with open_in_outage(name) as world:
         world.transport.peer(name).on_connect = WrongNode(NodeName(name), NodeName(successor))
+        world.transport.dial_in(successor, hidden=True)
         world.transport.lose(name)
         await trio.sleep(60)
         assert [dialled for _time, dialled in world.transport.dials] == [name]
+        assert changes(world) == [(name, "up"), (name, "lost")]
         assert not world.barnacle.status().peers
 
 

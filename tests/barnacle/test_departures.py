@@ -48,10 +48,11 @@ async def test_restart_heals_within_a_second_while_50_peers_are_absent(autojump_
 
 
 async def test_restart_heals_promptly_while_silent_hosts_take_all_slots(autojump_clock):
-    async with open_connected(A, silent=make_names("dead", 30), max_dials=8) as world:
+    silent = make_names("dead", 30)
+    async with open_connected(A, silent=silent, max_dials=8, dial_timeout=200) as world:
         await trio.sleep(100)
         world.transport.lose(A, "left")
-        assert await seconds_to_reconnect(world, A) <= 1.1
+        assert await seconds_to_reconnect(world, A) < 1
 
 
 async def test_restart_heals_promptly_if_discovery_omits_the_stopped_peer(autojump_clock):
