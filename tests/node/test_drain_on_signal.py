@@ -175,6 +175,16 @@ async def test_signal_cancels_own_call_even_without_grace(autojump_clock, a, b, 
     assert scope.cancelled_caught
 
 
+@pytest.mark.parametrize("grace", [0, GRACE])
+async def test_block_has_a_moment_before_the_connections_close(autojump_clock, a, grace):
+    async with a.drain_on_signal(grace):
+        stop()
+        try:
+            await clean_up(0.1, [])
+        finally:
+            assert a.nodes.value == {B}
+
+
 @pytest.mark.parametrize("error", [ZeroDivisionError, SystemExit])
 async def test_error_of_cleanup_is_raised_after_the_drain(autojump_clock, a, b, nursery, error):
     async def fail_in_cleanup():
