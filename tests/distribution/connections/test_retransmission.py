@@ -206,7 +206,7 @@ async def test_slow_reader_gets_data_of_closed_socket(is_killed):
             cap.prepare_close()
         sender.close()
 
-        await trio.sleep(2.5)  # With the cap, the kernel would have discarded the data by now.
+        await trio.sleep(3.5)  # With the cap, the kernel would have discarded the data by now.
         with receiver.makefile("rb") as file:
             assert len(file.read()) == sent_bytes
 

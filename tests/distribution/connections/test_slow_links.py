@@ -145,8 +145,8 @@ async def test_known_port_takes_three_round_trips(is_fixed, link, autojump_clock
         link.open_dialler(FixedPort(link.node_port) if is_fixed else None) as node,
     ):
         await connect_and_disconnect(node, link)
-        link.round_trip = 1.2
-        assert await time_dial(node) == 3 * 1.2
+        link.round_trip = 1.4
+        assert await time_dial(node) == 3 * 1.4
     assert link.connections == [link.node_port]
     assert link.attempts.count(link.node_port) == (2 if is_fixed else 1)
 
