@@ -5,10 +5,12 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
+import trio.testing
 
 from barnacle_trio import Atom
 from barnacle_trio.distribution._connections import tls as tls_module
 from barnacle_trio.distribution._connections.tls_records import TlsRecords
+from tests.support.process import until
 from tests.support.tls_lab import Lab, open_tls_pair, read_single_bytes
 
 
@@ -66,6 +68,17 @@ async def test_records_split_at_every_byte(tls, monkeypatch):
         for number in range(5):
             await sender.send(box.pid, number)
         assert [await box.receive() for _ in range(5)] == list(range(5))
+
+
+async def test_part_of_a_record_is_a_sign_of_life(tls):
+    async with open_sender_and_mailbox(tls) as (sender, receiver, _box):
+        [connection] = receiver._runtime.peers
+        await trio.testing.wait_all_tasks_blocked()  # Let the first messages arrive.
+        receiver._runtime.manager._clock.running_time += 1000
+        header = bytes.fromhex("17 0303 4000")  # announces 16 KiB of data
+        await writer_of(sender)._socket.stream.send_all(header)
+        await until(lambda: connection.detector.silence < 500)
+        assert connection.reason is None
 
 
 def close_alert(records, _record):
