@@ -16,6 +16,9 @@ from ._util.logs import CRASH_INTERVAL, LogLimiter
 
 # Seconds for which a task must run without a crash to count as healthy.
 STEADY_RUN_TIME = 60.0
+# The same for a child that is not ready yet. It may stand by for a lock, or wait for a connection
+# that fails only after minutes.
+STEADY_START_TIME = 300.0
 # A task "keeps crashing" once it has reached both of these limits without a steady run. A count is
 # not enough, because an outage of one second already causes four crashes.
 MIN_ALARM_CRASHES = 3
@@ -40,6 +43,7 @@ class CrashStreak:
         self.name = name
         self._count = 0
         self._first_crash_at = inf
+        self._last_crash_at = inf
         self._last_outcome = ""
         self._running_since = inf
 
@@ -52,6 +56,7 @@ class CrashStreak:
             self._count = 0
             self._first_crash_at = now
         self._count += 1
+        self._last_crash_at = now
         self._last_outcome = outcome
         self._running_since = inf
 
@@ -59,7 +64,7 @@ class CrashStreak:
         """Return whether the task keeps crashing."""
         if self._count < MIN_ALARM_CRASHES or self._is_steady(now):
             return False
-        return min(now, self._running_since) - self._first_crash_at >= MIN_ALARM_SECONDS
+        return self._last_crash_at - self._first_crash_at >= MIN_ALARM_SECONDS
 
     def describe(self) -> str:
         noun = "task" if self.name.kind == "child" else "singleton"
@@ -67,7 +72,8 @@ class CrashStreak:
         return f"{summary}. The last run {self._last_outcome}: see the log"
 
     def _is_steady(self, now: float) -> bool:
-        return now - self._running_since >= STEADY_RUN_TIME
+        has_run = now - self._running_since >= STEADY_RUN_TIME
+        return has_run or now - self._last_crash_at >= STEADY_START_TIME
 
 
 def describe_outcome(error: Exception | None) -> str:

@@ -10,11 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from math import inf
 from weakref import WeakSet
 
 import trio
 
 from ._errors import leaf_exceptions
+from ._restarts import MAX_RESTART_DELAY
 
 DRAINED_TIMEOUT = 10.0  # seconds that children have to end after a drain has interrupted a sibling
 
@@ -70,6 +72,7 @@ class ChildContext:
         self._ancestors = _enclosing_children.get()
         self._nodes_at_start = _open_nodes.get()
         self._is_supervised = False
+        self.is_stopped_by_signal = False  # It contains the block of `Node.drain_on_signal`.
         # These describe the latest run.
         self.used_nodes: WeakSet[NodeLifetime] = WeakSet()
         self.working_since = 0.0
@@ -94,6 +97,9 @@ class ChildContext:
         self._ended_as_after_drain = error is None or is_closed_error(error)
 
     def has_lost_its_node(self) -> bool:
+        if self.is_stopped_by_signal:
+            return True
+
         open_nodes = _open_nodes.get()
         if all(node.is_leaving for node in open_nodes):
             lost = [node for node in self.used_nodes if node.is_leaving]
@@ -110,7 +116,13 @@ class ChildContext:
     def _may_get_replacement(self, node: NodeLifetime) -> bool:
         """Return whether this child, or one that runs beside it, may open the node again."""
         # An ancestor is different: it can be restarted only after this child has ended.
-        return any(child._is_supervised for child in node.openers if child not in self._ancestors)
+        openers = (child for child in node.openers if child not in self._ancestors)
+        return any(child._is_supervised and not child.is_stopped_by_signal for child in openers)
+
+
+def enclosing_children() -> tuple[ChildContext, ...]:
+    """Return the supervised children that contain the current task."""
+    return _enclosing_children.get()
 
 
 def is_closed_error(error: Exception) -> bool:
@@ -133,15 +145,17 @@ class DrainWatch:
     def __init__(self) -> None:
         self._interrupted = trio.Event()
         self._has_lost_child = False
+        self._last_end_at = -inf
 
     def record_end(self, *, has_lost_its_node: bool) -> None:
         """Record the end of a child that is normally restarted."""
         self._has_lost_child |= has_lost_its_node
+        self._last_end_at = trio.current_time()
         if has_lost_its_node or _draining_nodes():
             self._interrupted.set()
 
     async def wait_for_timeout(self) -> None:
-        """Return `DRAINED_TIMEOUT` seconds after a child's end and the drain of the last node."""
+        """Return `DRAINED_TIMEOUT` seconds after the drain, if a child is lost or keeps ending."""
         while True:
             await self._interrupted.wait()
             self._interrupted = trio.Event()
@@ -150,7 +164,8 @@ class DrainWatch:
 
             await trio.sleep(DRAINED_TIMEOUT)
             are_all_closed = all(node.closed.is_set() for node in _open_nodes.get())
-            if are_all_closed and (self._has_lost_child or _draining_nodes()):
+            keeps_ending = trio.current_time() - self._last_end_at <= MAX_RESTART_DELAY
+            if are_all_closed and (self._has_lost_child or (keeps_ending and _draining_nodes())):
                 return
 
 

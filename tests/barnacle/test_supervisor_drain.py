@@ -1,7 +1,7 @@
 """What `supervise` does when a node drains: the program must exit, and lose no other work."""
 
 import asyncio
-import math
+import signal
 from contextlib import asynccontextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -197,6 +197,20 @@ async def test_child_is_retried_and_may_finish_after_the_drain(autojump_clock):
     assert len(uploads) == 3
 
 
+async def test_child_that_has_recovered_outlives_the_drain(autojump_clock):
+    rows = list(range(60))
+
+    async def upload():
+        while rows:
+            await trio.sleep(1)
+            if rows.pop() == 28:
+                raise OSError("try again")
+
+    async with open_app() as app:
+        await supervise_through_drain(app.node.drain, child(upload, restart="transient"))
+    assert rows == []
+
+
 async def test_unrelated_child_outlives_a_drain_that_interrupts_no_child(autojump_clock):
     async with open_app() as app:
         server = child(app.node.serve, ping, restart="transient")
@@ -216,15 +230,11 @@ async def test_timeout_starts_only_when_the_drain_has_ended(autojump_clock, nurs
         results.append(await caller.run(slow.options(timeout=200)))
         await caller.drain()
 
-    async def crash_once_during_the_drain():
-        await trio.sleep(31 if trio.current_time() < 31 else math.inf)
-        raise OSError
-
     results = []
     async with open_memory_nodes(A, B) as (node, caller):
         await caller.connect(A)
         nursery.start_soon(call_slow)
-        children = child(node.serve, slow, restart="transient"), child(crash_once_during_the_drain)
+        children = child(node.serve, slow, restart="transient"), child(fail)
         with pytest.RaisesGroup(BarnacleCrashed):
             await supervise_through_drain(partial(node.drain, 600), *children)
     assert results == ["done"]
@@ -303,6 +313,35 @@ async def test_sibling_ends_with_the_owner_of_its_node(autojump_clock, network):
     owner = node_owner(network, nodes, restart="transient")
     with trio.fail_after(600):
         await supervise(owner, child(lambda: nodes[-1].serve(ping)))
+
+
+def signalled_owner(network, nodes, *, restart):
+    """Return a child that opens a node, and gets SIGTERM after 10 s."""
+
+    async def own(*, task_status):
+        async with network.open_node(A) as node, node.drain_on_signal():
+            nodes.append(node)
+            task_status.started()
+            await trio.sleep(10)
+            signal.raise_signal(signal.SIGTERM)
+            await trio.sleep_forever()
+
+    return ChildSpec("owner", own, restart)
+
+
+async def test_signal_ends_the_child_that_opened_the_node(autojump_clock, network):
+    nodes = []
+    owner = signalled_owner(network, nodes, restart="permanent")
+    with trio.fail_after(600):
+        await supervise(owner, child(lambda: nodes[-1].serve(ping)))
+    assert len(nodes) == 1
+
+
+@pytest.mark.parametrize("restart", ["permanent", "transient", "temporary"])
+async def test_sibling_cannot_keep_a_signalled_program_up(restart, autojump_clock, network):
+    owner = signalled_owner(network, [], restart=restart)
+    with trio.fail_after(600), pytest.raises(BarnacleCrashed, match="still running 10 s"):
+        await supervise(owner, child(trio.sleep_forever))
 
 
 async def test_server_outlasts_a_crashed_node_that_is_reopened(autojump_clock, network, nursery):

@@ -69,7 +69,7 @@ async def test_short_outage_raises_no_alarm(outage, autojump_clock, node, nurser
 
 async def test_alarm_lasts_until_the_child_has_run_for_a_minute(autojump_clock, node, nursery):
     await nursery.start(supervise, child(partial(fail_during, 60)))
-    assert await alarm_times(node, 200) == list(range(30, 122))  # The last restart is at 61.3 s.
+    assert await alarm_times(node, 200) == list(range(32, 122))  # It restarts at 31.3 and 61.3 s.
     assert samples(node, "barnacle_crashing_tasks") == {}
 
 
@@ -97,6 +97,21 @@ async def test_hanging_start_is_not_a_steady_run(autojump_clock, node, nursery):
     await nursery.start(supervise, ChildSpec("tail", connect))
     await trio.sleep(300)
     assert await alarm_times(node, 600) == list(range(300, 600))
+
+
+@pytest.mark.parametrize(("outage", "is_ever_alarmed"), [(2, False), (60, True)])
+async def test_child_that_stands_by_after_an_outage_is_healthy(
+    outage, is_ever_alarmed, autojump_clock, node, nursery
+):
+    async def lead(*, task_status):
+        if trio.current_time() > outage:
+            await trio.sleep_forever()  # Another node has taken the lock.
+        task_status.started()
+        await fail_during(math.inf)
+
+    await nursery.start(supervise, ChildSpec("leader", lead))
+    assert bool(await alarm_times(node, 400)) == is_ever_alarmed
+    assert not is_alarmed(node)
 
 
 async def test_crash_every_two_minutes_is_counted(autojump_clock, node, nursery):
@@ -152,7 +167,7 @@ async def test_counter_outlives_a_nested_supervisor(autojump_clock, node, nurser
 async def test_many_crashing_children_are_summarized(autojump_clock, node, nursery):
     children = [child(partial(fail_during, math.inf), f"tail {number}") for number in range(120)]
     await nursery.start(supervise, *children)
-    await trio.sleep(31)
+    await trio.sleep(32)
     assert findings(node)[5:] == ["in all, 120 tasks keep crashing"]
     assert len(samples(node, "barnacle_task_crashes_total")) == 100
     assert len(samples(node, "barnacle_crashing_tasks")) == 100
