@@ -5,7 +5,9 @@ background tasks. `runtime.py` creates the parts of a node and connects them. `N
 a facade over these parts, and `drain.py` has the steps by which a node leaves.
 
 =====================  ======================================================================
-the environment        `options.py`, `erl_flags.py`, `tls_variables.py`
+the settings           `precedence.py` chooses among the arguments, variables and flags
+the variables          `name_variable.py`, `tls_variables.py`
+the flags of ``erl``   `erl_flags.py` splits them; `options.py` interprets them
 the status             `status.py` collects it; `status_service.py` exchanges it with peers
 metrics                `metrics.py`, `function_metrics.py`
 the function table     `function_survey.py` collects it from the peers

@@ -20,7 +20,7 @@ from barnacle_trio._util.sockets import is_literal, is_loopback
 from barnacle_trio.distribution._connections.tls_options import expand_home
 from barnacle_trio.strategies._spec import KINDS, parse_words, strategy_words
 from ._modules import Function
-from ._options import CookieOptions, NodeFlags, TlsFiles, parse_listen
+from ._options import CookieOptions, NodeFlags, TlsFiles, choose_fixed_port, parse_listen
 
 TOKEN_VARIABLE = "BARNACLE_PAGE_TOKEN"  # noqa: S105 - a variable name, not a token
 
@@ -60,7 +60,7 @@ class WorkerSettings:
         if self.has_strategy:
             return parse_words([self._anchor_word(word) for word in self.strategy_words])
         # With a fixed port there is no port mapper to ask, so the worker waits for callers to dial.
-        return local_epmd() if self.flags.fixed_port is None else epmd([])
+        return local_epmd() if choose_fixed_port(self.flags.fixed_port) is None else epmd([])
 
     def page_token(self) -> str | None:
         """Return the page's token, or raise `ConfigurationError` if it is missing or weak."""

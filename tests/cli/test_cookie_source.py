@@ -1,13 +1,11 @@
-"""Each command takes its cookie from where its help says."""
-
-import re
+"""Every command takes its cookie from the option, the variable, the flags, or else the file."""
 
 import pytest
 
 from barnacle_trio import open_node
 from tests.cli import served
 from tests.support.beam import unique
-from tests.support.cli_lab import barnacle, environ, output, serving
+from tests.support.cli_lab import assert_fails, barnacle, environ, serving
 
 pytestmark = pytest.mark.real_time
 
@@ -24,26 +22,8 @@ def env(tmp_path):
     return environ(tmp_path, BARNACLE_COOKIE=None, ERL_FLAGS=f"-setcookie {FLAG_COOKIE}")
 
 
-@pytest.mark.parametrize("command", ["serve", "status"])
-async def test_help_says_which_commands_use_the_flag(command):
-    words = re.sub(r"[│|\s]+", " ", await output(command, "--help"))  # without the box
-    assert (
-        "the cookie comes from ~/.erlang.cookie. Only run and serve prefer "
-        '"-setcookie COOKIE" in ERL_FLAGS to that file, and only if the '
-        "node's name comes from BARNACLE_NAME or from ERL_FLAGS."
-    ) in words
-
-
-@pytest.mark.parametrize(
-    ("name_source", "cookie"),
-    [
-        ("variable", FLAG_COOKIE),
-        ("flags", FLAG_COOKIE),
-        ("option", HOME_COOKIE),
-        ("default", HOME_COOKIE),
-    ],
-)
-async def test_cookie_of_serve_depends_on_its_name(env, name_source, cookie):
+@pytest.mark.parametrize("name_source", ["variable", "flags", "option", "default"])
+async def test_serve_uses_the_flag(env, name_source):
     name = unique("worker")
     arguments = ["--name", name] if name_source == "option" else []
     if name_source == "variable":
@@ -52,14 +32,37 @@ async def test_cookie_of_serve_depends_on_its_name(env, name_source, cookie):
         env["ERL_FLAGS"] += f" -name {name}"
 
     async with (
-        open_node(unique("peer"), cookie=cookie) as peer,
+        open_node(unique("peer"), cookie=FLAG_COOKIE) as peer,
         serving(served.__name__, *arguments, env=env) as worker,
     ):
         assert await peer.ping(worker.name)
 
 
-async def test_status_ignores_the_flag(env):
-    env["BARNACLE_NAME"] = unique("worker")
-    async with open_node(unique("peer"), cookie=HOME_COOKIE) as peer:
-        result = await barnacle("status", peer.name, env=env)
+@pytest.mark.parametrize("command", ["ping", "status", "doctor", "functions"])
+async def test_command_uses_the_flag(env, command):
+    async with open_node(unique("peer"), cookie=FLAG_COOKIE) as peer:
+        result = await barnacle(command, peer.name, env=env)
     assert result.code == 0, result
+
+
+@pytest.mark.parametrize("command", ["ping", "status", "doctor"])
+async def test_command_uses_the_cookie_of_its_peer(command):
+    async with open_node(unique("peer"), cookie=FLAG_COOKIE) as peer:
+        env = environ(BARNACLE_COOKIE=None, ERL_FLAGS=f"-setcookie {peer.name} {FLAG_COOKIE}")
+        result = await barnacle(command, peer.name, env=env)
+    assert result.code == 0, result
+
+
+async def test_option_and_variable_precede_the_flag(env):
+    async with open_node(unique("peer"), cookie="its_own") as peer:
+        env["BARNACLE_COOKIE"] = "its_own"
+        assert (await barnacle("ping", peer.name, env=env)).code == 0
+
+        env["BARNACLE_COOKIE"] = "another"
+        assert (await barnacle("ping", peer.name, "--cookie", "its_own", env=env)).code == 0
+
+
+@pytest.mark.parametrize("command", ["ping", "status", "doctor"])
+async def test_command_refuses_an_unexpanded_cookie(node, command):
+    result = await barnacle(command, node.name, env=environ(BARNACLE_COOKIE="${COOKIE}"))
+    assert_fails(result, 2, "was not expanded")

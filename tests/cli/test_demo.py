@@ -108,7 +108,6 @@ async def test_nodes_get_no_tls_variable_to_warn_about(monkeypatch):
 
     assert "BARNACLE_COOKIE" in variables
     assert "BARNACLE_TLS_CERT_FILE" not in variables
-    assert "does not use TLS" not in result.out + result.err
 
 
 # -- port reservation -----------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from barnacle_trio.epmd import names
 from barnacle_trio.testing import HANG, ScriptedStrategy
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, output, running
-from tests.support.platforms import posix_signal
+from tests.support.platforms import needs_loopback_addresses, posix_signal
 
 pytestmark = pytest.mark.real_time
 
@@ -30,26 +30,30 @@ def epmd_port(port, monkeypatch):
     return port
 
 
+@needs_loopback_addresses
 @pytest.mark.parametrize(
-    ("variable", "arguments", "warns"),
+    ("variable", "arguments", "expected"),
     [
-        ("127.0.0.1,192.0.2.1", [], True),
-        ("::", [], True),
-        ("a-host-name", [], True),
-        ("192.0.2.1", ["--address", "127.0.0.1"], False),
-        ("localhost, 127.0.0.1,::1", [], False),
-        (" ", [], False),
-        (None, [], False),
+        ("127.0.0.1,127.0.0.2", [], ["127.0.0.2"]),
+        ("127.0.0.2", ["--address", "127.0.0.3"], ["127.0.0.3"]),
+        ("localhost, 127.0.0.1,::1", [], []),
+        (" ", [], []),
     ],
 )
-async def test_epmd_command_warns_of_ignored_variable(variable, arguments, warns, epmd_port):
+async def test_epmd_command_obeys_the_variable(variable, arguments, expected, epmd_port):
     async with running("epmd", *arguments, env=environ(ERL_EPMD_ADDRESS=variable)) as served:
-        addresses = ", ".join(["loopback", *arguments[1:]])
+        addresses = ", ".join(["loopback", *expected])
         assert await served.line("port mapper") == f"port mapper on port {epmd_port}: {addresses}"
+        for address in expected:
+            assert await names(address) == {}
         result = await served.end()
 
-    assert result.code == 0
-    assert ("ERL_EPMD_ADDRESS" in result.err and "--address" in result.err) == warns
+    assert (result.code, result.err) == (0, "")
+
+
+async def test_epmd_command_refuses_a_host_name_in_the_variable(epmd_port):
+    result = await barnacle("epmd", env=environ(ERL_EPMD_ADDRESS="a-host-name"))
+    assert_fails(result, 2, "ERL_EPMD_ADDRESS must list IP addresses")
 
 
 async def test_epmd_command(epmd_port):

@@ -1,4 +1,4 @@
-"""Only a node that applies the flags of ``erl`` reads a pipe that ``-args_file`` names."""
+"""``-args_file`` can name a pipe."""
 
 import os
 import shlex
@@ -10,21 +10,11 @@ import trio
 from barnacle_trio import ConfigurationError, NodeOptions, epmd, open_client_node, open_node
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
-from tests.support.cli_lab import assert_fails, barnacle, environ, run_python, running, serving
+from tests.support.cli_lab import assert_fails, barnacle, environ, running
 from tests.support.platforms import needs_posix
 from tests.support.tls_lab import Lab
 
 pytestmark = [pytest.mark.real_time, needs_posix("a named pipe")]
-
-NAMED_NODE = """
-import sys, trio, barnacle_trio
-
-async def main():
-    async with barnacle_trio.open_node(sys.argv[1]):
-        print("open")
-
-trio.run(main)
-"""
 
 
 @pytest.fixture
@@ -73,31 +63,10 @@ async def tls_node(tmp_path):
         yield node, lab.flags(tls)[:4]
 
 
-async def test_named_node_does_not_block(fifo_env):
-    async with run_python("-c", NAMED_NODE, unique("named"), env=fifo_env) as program:
-        assert (await program.end(None)).out == "open\n"
-
-
-async def test_commands_with_a_name_do_not_block(fifo_env, node):
-    name = unique("run")
-    async with (
-        running("run", "--name", name, "local-epmd", env=fifo_env) as program,
-        serving(served.__name__, "--name", unique("worker"), env=fifo_env) as worker,
-    ):
-        await program.line(f"{name} is a node")
-        assert await node.ping(name)
-        assert await node.ping(worker.name)
-
-
-async def test_command_with_a_name_still_reports_a_missing_file():
+async def test_command_with_a_name_reports_a_missing_file():
     env = environ(ERL_FLAGS="-args_file missing/vm.args")
     result = await barnacle("run", "--name", unique("run"), "local-epmd", env=env)
     assert_fails(result, 2, "-args_file 'missing/vm.args'")
-
-
-async def test_named_node_leaves_the_content(pipe):
-    async with open_node(unique("named"), cookie=COOKIE):
-        assert os.read(pipe, 100) == b"-name piped@127.0.0.1"
 
 
 async def test_node_without_a_name_reads_the_pipe(pipe):
@@ -105,13 +74,11 @@ async def test_node_without_a_name_reads_the_pipe(pipe):
         assert node.name == "piped@127.0.0.1"
 
 
-async def test_named_node_leaves_a_nested_pipe(pipe, tmp_path, monkeypatch):
-    args_file = tmp_path / "vm.args"
-    args_file.write_text(os.environ["ERL_FLAGS"])
-    monkeypatch.setenv("ERL_FLAGS", shlex.join(["-args_file", str(args_file)]))
-
-    async with open_node(unique("named"), cookie=COOKIE):
-        assert os.read(pipe, 100) == b"-name piped@127.0.0.1"
+async def test_tls_flags_apply_to_a_named_node(tls_node, pipe):
+    node, flags = tls_node
+    replace_pipe(pipe, flags)
+    async with open_node(unique("named"), cookie=COOKIE) as named:
+        assert await named.ping(node.name)
 
 
 async def test_command_takes_its_name_from_the_pipe(node):

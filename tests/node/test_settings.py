@@ -2,6 +2,7 @@
 
 import errno
 import json
+import shlex
 import time
 import traceback
 
@@ -18,6 +19,7 @@ from barnacle_trio import (
     configured,
     epmd,
     local_epmd,
+    open_client_node,
     open_node,
     remember,
 )
@@ -117,8 +119,40 @@ async def test_cookie_variable_with_line_end(line_end, monkeypatch):
         assert peer.name in await node.list_nodes()
 
 
-@pytest.mark.parametrize("cookie", ['"hunter2"', "$(hunter2)"])
-async def test_suspicious_cookie_is_kept_with_warning(cookie, monkeypatch, caplog):
+@pytest.mark.parametrize(
+    "cookie",
+    ["${HUNTER}", "$(HUNTER) ", '"${HUNTER:-x}"', "$HUNTER_2", "$COOKIE", "$(cat /run/HUNTER)"],
+)
+async def test_unexpanded_cookie_is_refused(cookie, monkeypatch):
+    async def assert_refused(opening):
+        with pytest.raises(ConfigurationError, match="was not expanded") as caught:
+            async with opening:
+                pass
+        assert "HUNTER" not in str(caught.value)
+
+    await assert_refused(open_node(unique("a"), cookie=cookie))
+    await assert_refused(open_node(unique("a"), cookie=COOKIE, cookies={"db@*": cookie}))
+    monkeypatch.setenv("ERL_FLAGS", shlex.join(["-setcookie", cookie]))
+    await assert_refused(open_node(unique("a")))
+    monkeypatch.setenv("BARNACLE_COOKIE", cookie)
+    await assert_refused(open_client_node(epmd([])))
+
+    async with open_node(unique("a"), insecure_cookie=True):
+        pass
+
+
+@pytest.mark.parametrize(
+    "cookie", ["$2b$12$N9qo8uLOickgx2ZM", "$Xk3_P9q(z)LmN{8}aB", "$QWERTZUIOP"]
+)
+async def test_cookie_may_start_with_a_dollar(cookie, monkeypatch, caplog):
+    monkeypatch.setenv("BARNACLE_COOKIE", cookie)
+    async with open_node(unique("a")) as node, open_node(unique("b"), cookie=cookie) as peer:
+        assert await node.ping(peer.name)
+    assert caplog.messages == []
+
+
+async def test_quoted_cookie_is_kept_with_warning(monkeypatch, caplog):
+    cookie = '"hunter2"'
     monkeypatch.setenv("BARNACLE_COOKIE", cookie)
     async with open_node(unique("a")) as node, open_node(unique("b"), cookie=cookie) as peer:
         await node.connect(peer.name)

@@ -1,6 +1,5 @@
 """The ``BARNACLE_TLS_*`` variables turn TLS on for nodes, clients and commands."""
 
-import re
 import shlex
 
 import pytest
@@ -17,11 +16,9 @@ from barnacle_trio._node.tls_variables import read_tls_variables
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote.shop import nap
 from tests.support.beam import COOKIE, unique
-from tests.support.cli_lab import barnacle, environ, tls_flags
+from tests.support.cli_lab import assert_fails, barnacle, environ, tls_flags
 from tests.support.platforms import set_home
 from tests.support.tls_lab import Lab
-
-WARNING = "does not use TLS, although the environment sets"
 
 
 @pytest.fixture
@@ -118,77 +115,63 @@ async def test_other_settings_and_memory_nodes_ignore_the_variables(lab, monkeyp
         assert await first.ping(second.name)
 
 
-async def test_password_and_check_name_turn_nothing_on(monkeypatch):
-    async with open_node(unique("plain"), cookie=COOKIE) as plain:
-        monkeypatch.setenv("BARNACLE_TLS_PASSWORD", "open sesame")
-        monkeypatch.setenv("BARNACLE_TLS_CHECK_NAME", "any")
-        async with open_node(unique("shop"), cookie=COOKIE) as shop:
-            assert await shop.ping(plain.name)
-
-
 @pytest.mark.parametrize(
-    ("values", "listed"),
+    ("values", "error"),
     [
         (
             {"CERT_FILE": "secret.pem", "CA_FILE": "secret.pem"},
-            "BARNACLE_TLS_CA_FILE, BARNACLE_TLS_CERT_FILE",
+            "sets BARNACLE_TLS_CA_FILE, BARNACLE_TLS_CERT_FILE, but",
         ),
-        ({"CERT": "", "CA": "", "CHECK_NAME": "any"}, "BARNACLE_TLS_CHECK_NAME"),
-        ({"PASSWORD": "secret"}, "BARNACLE_TLS_PASSWORD"),
-        ({"CERT-FILE": "secret.pem"}, "BARNACLE_TLS_CERT-FILE"),
+        ({"CERT": "a.pem", "CA": "b.pem", "KEYFILE": "secret"}, "sets BARNACLE_TLS_KEYFILE, but"),
+        ({"CERT-FILE": "secret.pem"}, "sets BARNACLE_TLS_CERT-FILE, but"),
+        ({"CERT": "", "CA": "", "CHECK_NAME": "any"}, "or unset BARNACLE_TLS_CHECK_NAME"),
+        ({"PASSWORD": "secret"}, "or unset BARNACLE_TLS_PASSWORD"),
     ],
-    ids=["misspelt paths", "empty paths", "password", "hyphen"],
+    ids=["misspelt paths", "misspelt key", "hyphen", "empty paths", "password"],
 )
-async def test_unused_variables_cause_one_warning(node, monkeypatch, caplog, values, listed):
+async def test_misspelt_or_partial_variables_are_an_error(node, monkeypatch, values, error):
     for name, value in values.items():
         monkeypatch.setenv(f"BARNACLE_TLS_{name}", value)
 
-    async with (
-        open_node(unique("shop"), cookie=COOKIE) as shop,
-        open_client_node(epmd([node.name]), cookie=COOKIE) as client,
+    for opening in (
+        open_node(unique("shop"), cookie=COOKIE),
+        open_client_node(epmd([node.name]), cookie=COOKIE),
     ):
-        assert await shop.ping(node.name)
+        with pytest.raises(ConfigurationError, match=error) as caught:
+            async with opening:
+                pass
+        assert "secret" not in str(caught.value)
 
-    warnings = [message.partition(". ")[0] for message in caplog.messages if WARNING in message]
-    assert warnings == [f"{name} {WARNING} {listed}" for name in (shop.name, client.name)]
-    assert "secret" not in caplog.text
+    assert_fails(await barnacle("ping", node.name), 2, error)
 
 
 @pytest.mark.parametrize("separator", [":", ": ", " ", "-", ":\n"])
-async def test_warning_hides_a_password_in_the_name(monkeypatch, caplog, separator):
+def test_error_hides_a_password_in_the_name(monkeypatch, separator):
     # This is what `BARNACLE_TLS_PASSWORD:secret==` sets.
     monkeypatch.setenv(f"BARNACLE_TLS_PASSWORD{separator}secret", "=")
-    async with open_node(unique("shop"), cookie=COOKIE):
-        assert f"{WARNING} BARNACLE_TLS_PASSWORD{separator[0]}***" in caplog.text
-    assert "secret" not in caplog.text.lower()
+    with pytest.raises(ConfigurationError) as caught:
+        read_tls_variables()
+    assert f"BARNACLE_TLS_PASSWORD{separator[0]}***" in str(caught.value)
+    assert "secret" not in str(caught.value).lower()
 
 
-async def test_remedy_for_misspelt_variables_gives_tls(lab, monkeypatch, caplog):
-    tls = lab.options()
-    monkeypatch.setenv("BARNACLE_TLS_CERT_FILE", str(tls.cert))
-    async with open_node(unique("peer"), cookie=COOKIE, tls=tls) as peer:
-        async with open_node(unique("plain"), cookie=COOKIE) as plain:
-            assert not await plain.ping(peer.name)
-
-        [warning] = (message for message in caplog.messages if WARNING in message)
-        remedy = warning.partition("To turn TLS on, ")[2].partition(". ")[0]
-        for name in re.findall(r"BARNACLE_\w+", remedy):
-            monkeypatch.setenv(name, variables(tls)[name])
-        async with open_node(unique("shop"), cookie=COOKIE) as shop:
-            assert await shop.ping(peer.name)
-
-    assert caplog.text.count(WARNING) == 1
+@pytest.mark.parametrize("service", ["BARNACLE_TLS", "BARNACLE_TLS_PROXY"])
+def test_variables_of_a_kubernetes_service_do_not_count(monkeypatch, service):
+    suffixes = ["SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_HTTPS", "PORT", "PORT_443_TCP"]
+    for suffix in [*suffixes, "PORT_443_TCP_ADDR", "PORT_443_TCP_PORT", "PORT_443_TCP_PROTO"]:
+        monkeypatch.setenv(f"{service}_{suffix}", "443")
+    assert read_tls_variables() is None
 
 
 @pytest.mark.parametrize("value", ["", " ", '""'])
-async def test_empty_variables_cause_no_warning(monkeypatch, caplog, value):
+async def test_empty_variables_count_as_unset(monkeypatch, caplog, value):
     monkeypatch.setenv("BARNACLE_TLS_CERT", value)
     monkeypatch.setenv("BARNACLE_TLS_CA_FILE", value)
     async with open_node(unique("shop"), cookie=COOKIE):
         assert caplog.messages == []
 
 
-async def test_tls_argument_and_memory_nodes_cause_no_warning(lab, monkeypatch, caplog):
+async def test_tls_argument_and_memory_nodes_ignore_misspelt_variables(lab, monkeypatch, caplog):
     monkeypatch.setenv("BARNACLE_TLS_CERT_FILE", "node.pem")
     async with (
         open_node(unique("argument"), cookie=COOKIE, tls=lab.options()),

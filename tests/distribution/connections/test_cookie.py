@@ -19,6 +19,7 @@ from tests.support.erlang import erlangs
 from tests.support.platforms import HOME_VARIABLE, WINDOWS, needs_posix, needs_symlinks, set_home
 
 SECRET = "ABCDEFGHIJKLMNOPQRST"
+MOUNT_REMEDY = "read-only mount, put its content in BARNACLE_COOKIE"
 PEER = NodeName("db1@10.0.0.7")
 
 
@@ -73,9 +74,7 @@ def test_cookie_file_search_order(home, file, monkeypatch):
 
 def test_missing_file_is_created(home, file, caplog):
     cookie = read(home)
-    assert len(cookie) == 20
-    assert cookie.isalpha()
-    assert cookie.isupper()
+    assert 8 * len(bytes.fromhex(cookie.decode())) == 128
     assert file.read_bytes() == cookie
     if not WINDOWS:
         assert stat.S_IMODE(file.stat().st_mode) == 0o400
@@ -168,7 +167,7 @@ def test_created_file_is_shared_with_erlang(erlang_reader, first):
         (read(home), read_with_erlang()) if first == "we" else (read_with_erlang(), read(home))
     )
     assert cookie == again
-    assert len(cookie) == 20
+    assert len(cookie) == (32 if first == "we" else 20)
 
 
 NOT_PRINTABLE = "it contains a character that is not printable ASCII"
@@ -202,12 +201,14 @@ def test_file_permissions_and_owner(home, file, monkeypatch):
     for mode in (0o644, 0o440, 0o404, 0o401, 0o410, 0o620):
         write_file(file, mode=0o600).chmod(mode)
         assert f"mode {mode:04o}" in file_error(home)
+    assert MOUNT_REMEDY in file_error(home)
     for mode in (0o400, 0o600, 0o700):
         file.chmod(mode)
         assert read(home) == SECRET.encode()
     with monkeypatch.context() as patch:
         patch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
         assert "belongs to another user" in file_error(home)
+        assert MOUNT_REMEDY in file_error(home)
 
     monkeypatch.setattr(os, "open", Mock(side_effect=PermissionError(13, "Permission denied")))
     assert "Permission denied" in file_error(home)
@@ -218,6 +219,7 @@ def test_symlink_is_refused(home, file, monkeypatch):
     real = home / "real"
     file.symlink_to(real)
     assert "is a symbolic link" in file_error(home)
+    assert MOUNT_REMEDY in file_error(home)
     assert not real.exists()
     write_file(real)
     assert "is a symbolic link" in file_error(home)
@@ -267,7 +269,7 @@ def test_file_removed_before_open(home, file, monkeypatch):
         return False
 
     monkeypatch.setattr(Path, "is_symlink", vanish)
-    assert len(read(home)) == 20
+    assert len(read(home)) == 32
     assert file.exists()
 
 
