@@ -289,13 +289,14 @@ async def test_cookie_precedence(tmp_path, monkeypatch):
     file = tmp_path / "cookie"
     file.write_bytes(b"from file \r\n \n")  # parsed like ~/.erlang.cookie
     monkeypatch.setenv("BARNACLE_COOKIE", "from_env")
-    assert await CookieOptions(cookie="given", cookie_file=file).read() == "given"
-    assert await CookieOptions(cookie_file=file).read() == b"from file "
-    assert await CookieOptions().read() == "from_env"
+    monkeypatch.setenv("ERL_FLAGS", "-setcookie from_flags")
+    assert await CookieOptions(cookie="given", cookie_file=file).find() == "given"
+    assert await CookieOptions(cookie_file=file).find() == b"from file "
+    assert await CookieOptions().find() == "from_env"
     monkeypatch.setenv("BARNACLE_COOKIE", "")
-    assert await CookieOptions().read() is None
+    assert await CookieOptions().find() == "from_flags"
     monkeypatch.delenv("BARNACLE_COOKIE")
-    assert await CookieOptions().read() is None
+    assert await CookieOptions().find() == "from_flags"
 
 
 @needs_posix("/dev/zero and FIFOs")

@@ -97,8 +97,7 @@ async def test_node_crash_fails_demo():
 
 
 @pytest.mark.slow
-async def test_nodes_get_no_tls_variable_to_warn_about(monkeypatch):
-    """The demo does not print the log of its nodes, so this looks at their environment."""
+async def test_nodes_get_no_tls_variable(monkeypatch):
     monkeypatch.setenv("BARNACLE_TLS_CERT_FILE", "node.pem")
     async with running("demo", "--plain") as demo:
         (pid,) = pids(await demo.line("| rock  | up"))
