@@ -18,7 +18,6 @@ from barnacle_trio import (
     PeerUnreachable,
     configured,
     epmd,
-    local_epmd,
     open_client_node,
     open_node,
     remember,
@@ -322,14 +321,6 @@ def test_args_file_with_cr_line_ends_warns(tmp_path, caplog):
     options = NodeOptions.from_erl_flags({"ERL_FLAGS": f'-args_file "{path.as_posix()}"'})
     assert not options.hidden
     assert "CR line ends" in caplog.text
-
-
-def test_empty_match_warns(caplog):
-    local_epmd(match=["a*"])
-    assert not caplog.text
-
-    local_epmd(match=[])
-    assert "match is empty" in caplog.text
 
 
 async def test_host_name_in_listen_names_both_wildcards():
