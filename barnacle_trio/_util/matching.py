@@ -39,9 +39,6 @@ def matcher(
         )
 
     predicates = [matcher(item, argument) for item in match]
-    # An empty `match` is probably a mistake, but `allow=[]` deliberately refuses all peers.
-    if not predicates and argument == "match":
-        logger.warning("match is empty, so no node matches; pass match=None to accept all nodes")
     return lambda name: any(predicate(name) for predicate in predicates)
 
 

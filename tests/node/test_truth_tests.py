@@ -1,94 +1,53 @@
-"""``if node.nodes:`` is always true, so it logs a warning."""
+"""Testing or comparing ``node.nodes`` without ``.value`` raises an error."""
 
-import inspect
+from dataclasses import dataclass
+from unittest.mock import Mock
 
 import pytest
 
-from barnacle_trio import aio, epmd, open_barnacle, open_client_node, open_node
-from barnacle_trio.metrics import prometheus_text
+from barnacle_trio import aio, epmd, open_barnacle
+from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
-from tests.remote.shop import nap
-from tests.support.beam import COOKIE, unique
-from tests.support.process import until
-
-pytestmark = pytest.mark.real_time
+from tests.support.memory_pairs import A, B
 
 
-def locations(caplog):
-    """Return the file and line that each warning of a truth test names."""
-    matches = (message.partition(" tests an AsyncValue") for message in caplog.messages)
-    return [location for location, found, _ in matches if found]
+@dataclass
+class Watcher:
+    peers: object
 
 
-def assert_true_with_one_warning(owner, caplog):
-    caplog.clear()
-    assert not owner.nodes.value
+def check_slips_raise(value):
+    with pytest.raises(TypeError, match=r"add `\.value` to test"):
+        bool(value)
 
-    next_line = inspect.currentframe().f_lineno + 1
-    assert owner.nodes
-    assert owner.nodes
-
-    assert locations(caplog) == [f"{__file__}:{next_line}"]
-    assert "add `.value`" in caplog.text
-    assert "use `await node.workers(function)`" in caplog.text
+    for content in (set(), frozenset({B}), [], {}.keys()):
+        with pytest.raises(TypeError, match=r"add `\.value` to compare"):
+            _ = value == content
+        with pytest.raises(TypeError, match=r"add `\.value` to compare"):
+            _ = content != value
 
 
-async def test_truth_test_warns_once_on_trio(node, caplog):
-    async with open_barnacle(epmd([node.name]), node) as barnacle:
-        assert_true_with_one_warning(node, caplog)
-        assert_true_with_one_warning(barnacle, caplog)
+def check_identity_works(a, b):
+    watchers = [Watcher(None), Watcher(a.nodes), Watcher(b.nodes)]
+    assert watchers.index(Watcher(b.nodes)) == 2
+    assert {a.nodes: "a", b.nodes: "b"}[a.nodes] == "a"
+
+    follow = Mock()
+    follow(a.hidden_nodes)
+    follow(a.nodes)
+    follow.assert_any_call(a.nodes)
+
+
+async def test_missing_value_on_trio(autojump_clock):
+    async with open_memory_nodes(A, B) as (a, b), open_barnacle(epmd([]), a) as barnacle:
+        check_slips_raise(a.nodes)
+        check_slips_raise(barnacle.nodes)
+        check_identity_works(a, b)
 
 
 @in_loop
-async def test_truth_test_warns_once_on_asyncio(caplog):
-    async with (
-        aio.open_node(unique("web"), cookie=COOKIE) as node,
-        aio.open_barnacle(epmd([node.name]), node) as barnacle,
-    ):
-        assert_true_with_one_warning(node, caplog)
-        assert_true_with_one_warning(barnacle, caplog)
-
-
-async def test_advised_test_finds_the_worker_of_a_client(node, nursery):
-    await nursery.start(node.serve, nap)
-    async with open_client_node(epmd([node.name]), cookie=COOKIE) as client:
-        await client.hidden_nodes.wait_value(bool)
-
-        assert await client.workers(nap) == [node.name]
-        assert not client.nodes.value
-
-
-async def test_advised_test_does_not_count_the_client_of_a_hidden_node():
-    async with (
-        open_node(unique("hidden"), cookie=COOKIE, hidden=True) as hidden,
-        open_client_node(epmd([hidden.name]), cookie=COOKIE) as client,
-    ):
-        await until(lambda: client.name in hidden.hidden_nodes.value)
-
-        assert await hidden.workers(nap) == []
-
-
-async def test_advised_test_finds_the_hidden_worker_of_a_visible_node(node, nursery):
-    async with open_node(unique("worker"), cookie=COOKIE, hidden=True) as worker:
-        await nursery.start(worker.serve, nap)
-        await node.connect(worker.name)
-
-        assert await node.workers(nap) == [worker.name]
-        assert not node.nodes.value
-        assert not worker.nodes.value
-
-
-async def test_library_makes_no_truth_test(node, nursery, caplog):
-    await nursery.start(node.serve, nap)
-    async with (
-        open_barnacle(epmd([node.name]), node) as barnacle,
-        open_client_node(epmd([node.name]), cookie=COOKIE) as client,
-    ):
-        await client.run(nap, 0)
-        await barnacle.refresh()
-        await barnacle.wait_for_nodes(0)
-        node.status()
-        prometheus_text(node)
-        await node.drain(grace=1)
-
-    assert locations(caplog) == []
+async def test_missing_value_on_asyncio():
+    async with open_memory_nodes(A, B) as (a, b), aio.open_barnacle(epmd([]), a) as barnacle:
+        check_slips_raise(a.nodes)
+        check_slips_raise(barnacle.nodes)
+        check_identity_works(a, b)

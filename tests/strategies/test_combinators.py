@@ -468,3 +468,10 @@ async def test_partial_results_in_exception_group(errors, expected):
 def test_knows_all_only_if_every_part_does(join):
     assert join(epmd([A]), epmd([B])).knows_all
     assert not join(epmd([A]), Source([B])).knows_all
+
+
+@pytest.mark.parametrize("create", [partial(only, epmd([])), local_epmd])
+def test_empty_match_is_refused(create):
+    for match in ([], (), iter([])):
+        with pytest.raises(ConfigurationError, match="match is empty"):
+            create(match=match)

@@ -160,12 +160,13 @@ async def test_normal_exit_does_not_propagate(there):
 
 
 @pytest.mark.parametrize("target", [("server", B), GlobalName("server"), "server", None])
-async def test_link_needs_a_pid(target, single_node):
+async def test_link_and_unlink_need_a_pid(target, single_node):
     async with single_node.open_mailbox() as mailbox:
         with pytest.raises(TypeError, match="a link needs a Pid, got"):
             mailbox.link(target)
 
-        mailbox.unlink(target)  # There is no such link, so this does nothing.
+        with pytest.raises(TypeError, match=r"unlink\(\) needs a Pid, got"):
+            mailbox.unlink(target)
         assert not mailbox.ended
 
 
