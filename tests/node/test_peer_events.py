@@ -33,8 +33,8 @@ async def test_connected_nodes_see_each_other(hidden, autojump_clock, network):
         await b.connect(A)
         assert summarize(changes) == ["up"]
         for node, other in ((a, B), (b, A)):
-            assert (node.hidden_nodes if hidden else node.nodes).value == {other}
-            assert (node.nodes if hidden else node.hidden_nodes).value == frozenset()
+            assert node.nodes.value == (set() if hidden and node is b else {other})
+            assert node.hidden_nodes.value == ({other} if hidden else set())
             assert set(await node.list_nodes()) == {other}
             assert set(await node.list_visible()) == (set() if hidden else {other})
             assert await node.ping(other)
