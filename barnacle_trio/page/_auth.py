@@ -10,6 +10,7 @@ from ipaddress import ip_address
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
+from barnacle_trio._util.environment import read_variable
 from barnacle_trio._util.sockets import is_literal
 
 # Import this eagerly, because an upgrade may replace the files while the program runs.
@@ -21,6 +22,7 @@ except ImportError:
 
 _HOST_PATTERN = re.compile(r"[^\s/?#@]+")  # NAME or NAME:PORT
 MIN_TOKEN_LENGTH = 32
+TOKEN_VARIABLE = "BARNACLE_PAGE_TOKEN"  # noqa: S105 - a variable name, not a token
 LOGIN_LIFETIME = 12 * 3600  # seconds until the user must enter the token again
 
 # These headers are sent with every response.
@@ -71,7 +73,21 @@ def check_token(token: object, address: str) -> None:
             f"other machines could read the page at {address}: pass a token= of at least "
             f"{MIN_TOKEN_LENGTH} characters, or keep host= at 127.0.0.1"
         )
+    _check_token_format(token)
 
+
+def read_token_variable() -> str | None:
+    """Return the token for a command's page, or None. Raise `ConfigurationError` if it is weak."""
+    token = read_variable(TOKEN_VARIABLE)
+    if token is not None:
+        try:
+            _check_token_format(token)
+        except ConfigurationError as error:
+            raise ConfigurationError(f"{TOKEN_VARIABLE}: {error}") from None
+    return token
+
+
+def _check_token_format(token: object) -> None:
     if not isinstance(token, str) or len(token) < MIN_TOKEN_LENGTH:
         raise ConfigurationError(
             f"token must be a string of at least {MIN_TOKEN_LENGTH} characters: "

@@ -17,6 +17,7 @@ from tests.support.page_lab import open_browser, run_nodes
 
 pytestmark = pytest.mark.slow
 
+TOKEN = "a token that is long enough for a page"
 TIMEOUT_MS = 30_000.0  # generous, for a busy machine
 CONTRAST_SCRIPT = (Path(__file__).parents[1] / "support" / "page_contrast.js").read_text()
 SHOP, CART, MAIL = "shop@127.0.3.7", "cart@127.0.3.8", "mail@127.0.3.9"
@@ -39,11 +40,14 @@ class Cluster:
         self._stack = stack
         self._port = free_port()
         self._names = []
+        self._token = None  # with which new tabs are logged in
         self.shop = None
 
     def open(self, *names, barnacle_options=None, **page):
         """Start the first node and open its page. The other nodes are only listed by discovery."""
         self._names = names
+        if page.get("control"):
+            page["token"] = self._token = TOKEN
         self.shop = self.run(names[0], page=page, **(barnacle_options or {}))
         return self.open_tab()
 
@@ -56,6 +60,10 @@ class Cluster:
         size = {"width": width, "height": height}
         context = self._browser.new_context(viewport=size, color_scheme=theme)
         self._stack.callback(context.close)
+        if self._token is not None:
+            context.request.post(
+                f"{self.shop.url}login", form={"token": TOKEN}, headers={"origin": self.shop.url}
+            )
         page = context.new_page()
         page.set_default_timeout(TIMEOUT_MS)
         before_load(page)
@@ -385,12 +393,11 @@ def test_grouping_and_filtering(cluster):
 
 
 def test_login_persists(cluster):
-    token = "a token that is long enough for a page"
-    page = cluster.open(SHOP, CART, token=token)
+    page = cluster.open(SHOP, CART, token=TOKEN)
     page.fill("#token", "guessed")
     page.keyboard.press("Enter")
     expect(page.locator("#wrong")).to_be_visible()
-    page.fill("#token", token)
+    page.fill("#token", TOKEN)
     page.keyboard.press("Enter")
     expect(page.locator("#node")).to_have_text(SHOP)
     page.reload()
