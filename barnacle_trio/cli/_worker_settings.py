@@ -15,14 +15,11 @@ from typing import Any, TypeVar
 from barnacle_trio import ConfigurationError, Strategy, epmd, local_epmd
 from barnacle_trio._formatting import shorten
 from barnacle_trio._remote.function import with_max_concurrent
-from barnacle_trio._util.environment import read_variable
 from barnacle_trio._util.sockets import is_literal, is_loopback
 from barnacle_trio.distribution._connections.tls_options import expand_home
 from barnacle_trio.strategies._spec import KINDS, parse_words, strategy_words
 from ._modules import Function
 from ._options import CookieOptions, NodeFlags, TlsFiles, choose_fixed_port, parse_listen
-
-TOKEN_VARIABLE = "BARNACLE_PAGE_TOKEN"  # noqa: S105 - a variable name, not a token
 
 _Files = TypeVar("_Files", CookieOptions, TlsFiles)
 
@@ -66,19 +63,15 @@ class WorkerSettings:
         """Return the page's token, or raise `ConfigurationError` if it is missing or weak."""
         if self.page_address is None:
             return None
-        from barnacle_trio.page._auth import MIN_TOKEN_LENGTH, check_token
+        from barnacle_trio.page._auth import MIN_TOKEN_LENGTH, TOKEN_VARIABLE, read_token_variable
 
         host, port = self.page_address
-        token = read_variable(TOKEN_VARIABLE)
+        token = read_token_variable()
         if token is None and not is_loopback(host):
             raise ConfigurationError(
                 f"other machines could read the page at {host}: set {TOKEN_VARIABLE} to a secret "
                 f"of at least {MIN_TOKEN_LENGTH} characters, or use --page 127.0.0.1:{port}"
             )
-        try:
-            check_token(token, host)
-        except ConfigurationError as error:
-            raise ConfigurationError(f"{TOKEN_VARIABLE}: {error}") from None
         return token
 
     def apply_limits(self, functions: Sequence[Function]) -> list[Function]:
