@@ -9,7 +9,15 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from barnacle_trio import ConfigurationError, NodeName, epmd, merge, postgres, run_once
+from barnacle_trio import (
+    ConfigurationError,
+    NodeName,
+    epmd,
+    merge,
+    open_barnacle,
+    postgres,
+    run_once,
+)
 from barnacle_trio._util.matching import matcher
 from tests.support.cli_lab import barnacle
 from tests.support.epmd_lab import mute, stand_in
@@ -48,11 +56,37 @@ QUERY_INTERVAL = 2.0
         ({"expire_after": 5}, "expire_after must be greater than interval (5 s), got 5"),
         ({"max_nodes": 0}, "max_nodes must be an integer >= 1, got 0"),
         ({"match": 7}, "match must be a glob"),
+        ({"match": []}, "match is empty"),
     ],
 )
 def test_invalid_options(options, message):
     with pytest.raises(ConfigurationError, match=re.escape(message)):
         postgres("", **options)
+
+
+def test_error_omits_a_channel_that_may_be_the_cookie():
+    cookie = "5ec4e7ab" * 8  # from `openssl rand -hex 32`, one character too long
+    with pytest.raises(ConfigurationError, match="channel must be") as caught:
+        postgres("", channel=cookie)
+    assert "5ec4e7ab" not in str(caught.value)
+
+
+@pytest.mark.slow
+async def test_status_and_log_omit_a_channel_that_may_be_the_cookie(database, network, caplog):
+    caplog.set_level("DEBUG", "barnacle_trio")
+    cookie = "sixteen_letters_"
+    strategy = postgres(database.dsn(), channel=cookie, interval=0.2)
+    async with (
+        network.open_node("a@h") as a,
+        network.open_node("b@h") as b,
+        open_barnacle(strategy, a) as barnacle,
+        open_barnacle(strategy, b),
+    ):
+        await barnacle.wait_for_nodes(1)
+        status = str(a.status().as_json())
+
+    assert "channel='...'" in status
+    assert cookie not in status + caplog.text + repr(strategy)
 
 
 @pytest.mark.slow
