@@ -2,6 +2,7 @@
 
 import json
 import ssl
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import permutations
@@ -9,7 +10,7 @@ from itertools import permutations
 import pytest
 import trio
 
-from barnacle_trio import kubernetes
+from barnacle_trio import DiscoveryError, kubernetes
 from barnacle_trio._names import NodeName
 from barnacle_trio.strategies._kubernetes import http, objects, watch
 from barnacle_trio.strategies._kubernetes.access import Access
@@ -17,7 +18,9 @@ from barnacle_trio.strategies._kubernetes.objects import HostRule, Listing, Watc
 from tests.support.kube_config import ADMIN_TOKEN, config, data
 from tests.support.kube_fake import PODS, SELECTOR, open_fake_kube, populate
 from tests.support.kube_server import POD_TOKEN, Namespace, open_namespace
-from tests.support.strategies import serving
+from tests.support.process import run_program, until
+from tests.support.programs import require_program
+from tests.support.strategies import LOCAL, serving
 
 POD = {"kind": "Pod", "name": "my-app-0"}
 
@@ -202,6 +205,15 @@ def kube(tmp_path, kube_folder):
         yield kube
 
 
+def admin_config(namespace, folder):
+    """Write a kubeconfig whose current context has this namespace of the real server."""
+    server = namespace.server
+    cluster = {"server": server.url, "certificate-authority-data": data(server.ca)}
+    context = {"cluster": "k", "user": "u", "namespace": namespace.name}
+    contexts = [{"name": "dev", "context": context}]
+    return config(folder, cluster=cluster, user={"token": ADMIN_TOKEN}, contexts=contexts)
+
+
 def apps(*hosts):
     return {f"my_app@{host}" for host in hosts}
 
@@ -235,25 +247,45 @@ async def test_real_server_host_modes(kube):
 
 
 @pytest.mark.slow
-async def test_real_server_watch_follows_the_context(kube, tmp_path, monkeypatch):
-    def select(namespace):
-        context = {"cluster": "k", "user": "u", "namespace": namespace.name}
-        cluster = {
-            "server": f"https://127.0.0.1:{kube.server.port}",
-            "certificate-authority-data": data(kube.server.ca),
-        }
-        contexts = [{"name": "dev", "context": context}]
-        return config(tmp_path, cluster=cluster, user={"token": ADMIN_TOKEN}, contexts=contexts)
-
+async def test_real_server_watch_keeps_the_namespace(kube, tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "WATCH_DURATION_RANGE", (1.0, 1.0))
     other = Namespace(kube.server, tmp_path / "other")
     kube.create_pod("staging", "10.0.1.1")
     other.create_pod("production", "10.0.2.1")
-    strategy = kubernetes("app=my-app", lookup="pods", kubeconfig=select(kube))
+    strategy = kubernetes("app=my-app", lookup="pods", kubeconfig=admin_config(kube, tmp_path))
     async with serving(strategy) as served:
         await served.names(*apps("10.0.1.1"))
-        select(other)
-        await served.names(*apps("10.0.2.1"))
+        admin_config(other, tmp_path)
+        await trio.sleep(3)  # The next watch reads the kubeconfig again.
+        kube.create_pod("staging-2", "10.0.1.2")
+        await served.names(*apps("10.0.1.1", "10.0.1.2"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lookup", ["endpointslices", "endpoints"])
+async def test_real_server_missing_service_is_a_failure(kube, tmp_path, lookup):
+    """The real controllers decide which objects a Service without pods has."""
+    kubeconfig = admin_config(kube, tmp_path)
+    manager = (require_program("kube-controller-manager"), f"--kubeconfig={kubeconfig}")
+    flags = ("--controllers=endpointslice,endpoint", "--leader-elect=false", "--secure-port=0")
+    idle = kubernetes(service="idle", lookup=lookup, kubeconfig=kubeconfig)
+    misspelt = kubernetes(service="idel", lookup=lookup, kubeconfig=kubeconfig)
+
+    async def is_complete():
+        with suppress(DiscoveryError):
+            return set(await idle(LOCAL)) == set()
+        return False
+
+    assert not await is_complete()
+    spec = {"clusterIP": "None", "selector": {"app": "idle"}}
+    service = {"metadata": {"name": "idle"}, "spec": spec}
+    kube.server.request("POST", f"{kube.api}/services", service)
+    async with run_program(*manager, *flags):
+        await until(is_complete)
+
+    with pytest.raises(DiscoveryError, match="no Service matches") as caught:
+        await misspelt(LOCAL)
+    assert caught.value.partial is None
 
 
 async def refusal(access, path, **params):
