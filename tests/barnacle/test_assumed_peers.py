@@ -17,6 +17,7 @@ from barnacle_trio import (
 )
 from barnacle_trio._barnacle import assumed_peers
 from barnacle_trio._errors import WrongNode
+from barnacle_trio._status.conditions import MISSING
 from barnacle_trio._strategy import DiscoveryWarmingUp
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
 from tests.support.barnacles import open_world
@@ -255,7 +256,9 @@ async def test_visitor_is_missed_for_five_minutes_at_most(crashes, network, auto
         await trio.sleep(290)
         assert node.status().peers[visitor.name].condition == ("away" if crashes else "left")
         await trio.sleep(30)
-        assert node.status().headline.level == "alone"
+        status = node.status()
+        assert not any(peer.condition in MISSING for peer in status.peers.values())
+        assert status.headline.text == "Discovery is failing"
 
         async with network.open_node("app@laptop"):
             await trio.sleep(6)
