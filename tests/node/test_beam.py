@@ -24,14 +24,12 @@ async def test_connect_both_ways(erlang, hidden):
         open_node(unique("py"), cookie=COOKIE, hidden=hidden == "python") as node,
         open_beam(erlang, flags=flags) as beam,
     ):
-        seen = node.nodes
-        unseen = node.hidden_nodes
-        if hidden != "neither":
-            seen, unseen = unseen, seen
+        seen = node.nodes if hidden == "neither" else node.hidden_nodes
         for dial in (node.connect(beam.name), connects(beam, node.name)):
             await dial
             await seen.wait_value(frozenset({NodeName(beam.name)}))
-            assert unseen.value == frozenset()
+            assert node.nodes.value == (set() if hidden == "beam" else {beam.name})
+            assert node.hidden_nodes.value == (set() if hidden == "neither" else {beam.name})
             if hidden != "beam":
                 await sees(beam, node.name, kind="hidden" if hidden == "python" else "visible")
                 await sees(beam, kind="visible" if hidden == "python" else "hidden")
