@@ -12,6 +12,7 @@ import trio
 import yaml
 
 from barnacle_trio import ConnectError, NodeName, kubernetes, open_node
+from barnacle_trio._strategy import discover
 from barnacle_trio.distribution._connections.tls import RELOAD_INTERVAL
 from tests.blocking.programs import require_modules
 from tests.cli import served
@@ -276,7 +277,9 @@ async def test_kubernetes_finds_the_pods_of_the_manifest(tmp_path, kube_folder):
             return [item["metadata"]["name"] for item in items]
 
         async def are_found():
-            return set(await strategy(NodeName("shop@h"))) == {"shop@10.0.0.1", "shop@10.0.0.2"}
+            # Discovery fails until the controller has created the Service's first slice.
+            result = await discover(strategy, NodeName("shop@h"))
+            return result.nodes == {"shop@10.0.0.1", "shop@10.0.0.2"}
 
         create("/api/v1/nodes", {"metadata": {"name": kube.name}})
         create(f"{kube.api}/services", service)
