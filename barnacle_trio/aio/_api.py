@@ -29,18 +29,18 @@ async def run(function: Callable[..., Awaitable[_T]], *args: Any, **options: Any
 
 
 def _for_asyncio(
-    trio_function: Callable[_P, AbstractAsyncContextManager[_T]],
+    trio_function: Callable[_P, AbstractAsyncContextManager[_T]], *, is_node: bool = False
 ) -> Callable[_P, AbstractAsyncContextManager[_T]]:
     @wraps(trio_function)
     def open_proxy(*args: Any, **options: Any) -> Any:
         # Call the function now, so that invalid arguments raise here, as they do under Trio.
         manager = bind_unwrapped(trio_function, args, options)()
-        return ContextManagerProxy(manager, wrap)
+        return ContextManagerProxy(manager, wrap, is_node=is_node)
 
     return open_proxy
 
 
-open_node = _for_asyncio(barnacle_trio.open_node)
-open_client_node = _for_asyncio(barnacle_trio.open_client_node)
+open_node = _for_asyncio(barnacle_trio.open_node, is_node=True)
+open_client_node = _for_asyncio(barnacle_trio.open_client_node, is_node=True)
 open_barnacle = _for_asyncio(barnacle_trio.open_barnacle)
 open_pubsub = _for_asyncio(barnacle_trio.open_pubsub)

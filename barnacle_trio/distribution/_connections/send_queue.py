@@ -33,6 +33,7 @@ class Batch(NamedTuple):
     size: int  # bytes
     messages: int  # the number of messages that end in this batch
     frees_capacity: bool  # whether a sender that is waiting for capacity may have it now
+    tracked_end: int  # the offset at which the last tracked data ends, or 0 if there is none
 
 
 class SendQueue:
@@ -51,6 +52,16 @@ class SendQueue:
         self._outbox: deque[Item] = deque()
         self._transfers: deque[Transfer] = deque()
         self._lanes = Lanes()
+
+        # Tracked messages (see `Writer`) are among this many of the first `frame_bytes`, or among
+        # the items that count as `bulk_bytes`. Those are known by `id`, since frames can be equal.
+        self.tracked_frame_bytes = 0
+        self._tracked_bulk: set[int] = set()
+
+    @property
+    def has_tracked(self) -> bool:
+        """Whether any part of a tracked message is queued."""
+        return bool(self.tracked_frame_bytes or self._tracked_bulk)
 
     @property
     def size(self) -> int:
@@ -80,7 +91,9 @@ class SendQueue:
         if size > self._largest_item_bytes:
             self._largest_item_bytes = size
 
-    def add_body(self, body: bytes | EncodedParts, parties: Parties) -> None:
+    def add_body(
+        self, body: bytes | EncodedParts, parties: Parties, is_tracked: bool = False
+    ) -> None:
         """Add an encoded signal of any size.
 
         Signals with the same sender and receiver (``parties``) stay in order. Other signals may
@@ -99,6 +112,8 @@ class SendQueue:
             item = b"".join((size.to_bytes(4), *parts))
             self.bulk_bytes += len(item)
 
+        if is_tracked:
+            self._tracked_bulk.add(id(item))
         if not self._lanes.add(parties, item):
             self._release(item)
 
@@ -109,6 +124,8 @@ class SendQueue:
         data = b"".join(frames)
         size = len(data)
         self.frame_bytes -= size
+        tracked_end = min(size, self.tracked_frame_bytes)
+        self.tracked_frame_bytes -= tracked_end
 
         chunks: list[bytes | memoryview] = [data] if data else []
         finished = 0
@@ -123,6 +140,8 @@ class SendQueue:
                 self._transfers.append(transfer)
             else:
                 finished += 1
+                if self._untrack(transfer):
+                    tracked_end = size
                 for item in self._lanes.finish(transfer):
                     self._release(item)
             if size >= BATCH_SIZE:
@@ -133,7 +152,7 @@ class SendQueue:
         frees_capacity = self.frame_bytes < HIGH_WATER and (
             was_full or finished > 0 or self.bulk_bytes < HIGH_WATER
         )
-        return Batch(chunks, size, len(frames) + finished, frees_capacity)
+        return Batch(chunks, size, len(frames) + finished, frees_capacity, tracked_end)
 
     def clear(self) -> None:
         self._outbox.clear()
@@ -141,6 +160,8 @@ class SendQueue:
         self._lanes = Lanes()
         self.frame_bytes = 0
         self.bulk_bytes = 0
+        self.tracked_frame_bytes = 0
+        self._tracked_bulk.clear()
 
     def _take_frames(self) -> list[bytes]:
         """Remove the whole frames for a batch, and start the large messages among them."""
@@ -169,3 +190,11 @@ class SendQueue:
         if not isinstance(item, Transfer):
             self.bulk_bytes -= len(item)
             self.frame_bytes += len(item)
+            if self._untrack(item):
+                self.tracked_frame_bytes = self.frame_bytes
+
+    def _untrack(self, item: Item) -> bool:
+        """Forget an item that no longer counts as `bulk_bytes`. Return whether it was tracked."""
+        was_tracked = id(item) in self._tracked_bulk
+        self._tracked_bulk.discard(id(item))
+        return was_tracked

@@ -41,6 +41,10 @@ class TlsRecords(SocketWriter):
     def unsent_size(self) -> int:
         return len(self.unsent) + len(self._unencrypted)
 
+    def end_position(self, ignored_bytes: int) -> int:
+        # The peer can decrypt only whole records.
+        return super().end_position(max(0, ignored_bytes - MAX_RECORD_BYTES))
+
     def write_nowait(self, data: bytes | memoryview = b"", write: Write = write_socket) -> None:
         if self._unencrypted:
             data = self._unencrypted + data

@@ -19,7 +19,7 @@ class FastSignals(Signals):
         # By the encoded sender, the encoded receiver and the distribution flags.
         self._prefixes: dict[tuple[bytes, bytes, int], bytes] = {}
 
-    def try_send(self, peer: NodeName, message: control.Message) -> bool:
+    def try_send(self, peer: NodeName, message: control.Message, is_tracked: bool = False) -> bool:
         connection = self.get(peer)
         if connection is not None and type(message) is control.Send and message.sender is not None:
             key = (message.sender.wire, message.to.wire, connection.capabilities.agreed_bits)
@@ -32,7 +32,7 @@ class FastSignals(Signals):
                 )
 
             frame = write_frame(prefix, message.payload, self.limits)
-            if frame is not None and connection.writer.try_send_frame(frame):
+            if frame is not None and connection.writer.try_send_frame(frame, is_tracked):
                 return True
 
-        return super().try_send(peer, message)
+        return super().try_send(peer, message, is_tracked)
