@@ -203,7 +203,7 @@ async def test_multicall_shares_large_argument(monkeypatch):
     queued = []
     send_body = Writer.send_body
 
-    def record(writer, body, parties):
+    def record(writer, body, parties, is_tracked=False):
         queued.extend(part for part in getattr(body, "parts", [body]) if len(part) > 100_000)
         send_body(writer, body, parties)
 

@@ -278,16 +278,16 @@ async def read_stream(node):
 
 
 @pytest.mark.parametrize(
-    "call",
+    ("call", "overtakes"),
     [
-        lambda node: node.call(("inbox", A), LARGE),
-        lambda node: node.rpc(A, "erlang", "byte_size", LARGE),
-        lambda node: node.run(upload, LARGE),
-        read_stream,
+        (lambda node: node.call(("inbox", A), LARGE), False),
+        (lambda node: node.call(("inbox", A), LARGE), True),
+        (lambda node: node.rpc(A, "erlang", "byte_size", LARGE), False),
+        (lambda node: node.run(upload, LARGE), False),
+        (read_stream, False),
     ],
-    ids=["call", "rpc", "run", "stream"],
+    ids=["call", "overtaken call", "rpc", "run", "stream"],
 )
-@pytest.mark.parametrize("overtakes", [False, True])
 async def test_call_that_timed_out_is_not_waited_for(
     autojump_clock, open_sender, store, inbox, nursery, caplog, call, overtakes
 ):

@@ -255,9 +255,7 @@ async def test_beam_that_froze_after_reading_does_not_raise(beam, monkeypatch):
     async with open_script_beside(beam) as node:
         await node.send(("nobody", beam.name), 1)
         connection = node._runtime.peers.get(beam.name)
-        await until(
-            lambda: not (connection.has_unprobed_messages or connection.has_probed_messages)
-        )
+        await until(lambda: not connection.has_unconfirmed_messages)
         beam.freeze()
     assert connection.reason == "closed_by_us"
 

@@ -65,12 +65,14 @@ async def open_both(tls=None, queued=(b"soon",)):
             compute(seconds)
             return b"done"
 
+        # The node is cancelled too, because a normal end would raise if its reply was lost.
         async with (
+            trio.open_nursery() as outer,
             open_node(name, cookie=COOKIE, failure_timeout=3, tls=tls) as node,
             trio.open_nursery() as nursery,
         ):
             await nursery.start(node.serve_process, "work", handle)
-            serving.extend((node, trio.lowlevel.current_trio_token(), nursery.cancel_scope))
+            serving.extend((node, trio.lowlevel.current_trio_token(), outer.cancel_scope))
             opened.set()
 
     async with (

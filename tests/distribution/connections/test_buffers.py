@@ -47,7 +47,8 @@ async def leave_message_unread(node, peer):
 @pytest.mark.parametrize(
     "fill", [send_unfinished_fragments, send_unfinished_frame, leave_message_unread]
 )
-async def test_buffers_are_freed_when_connection_ends(fill, allocated):
+async def test_buffers_are_freed_when_connection_ends(fill, allocated, monkeypatch):
+    monkeypatch.setattr("barnacle_trio._node.delivery.UNWINDING_SECONDS", 0)  # A message is lost.
     async with reachable_node() as (node, port):
         before = allocated()
 
