@@ -318,6 +318,23 @@ async def test_exit_needs_no_time_on_a_clock_that_stands_still(mock_clock, netwo
     assert len(inbox) == 2
 
 
+async def test_messages_arrive_before_a_disconnect(autojump_clock, open_sender, inbox):
+    async with open_sender() as node:
+        await send(node, LARGE)
+        await node.disconnect(A)
+    with trio.fail_after(1):
+        assert await inbox.receive() == LARGE
+
+
+async def test_disconnect_gives_up_on_a_stalled_peer(autojump_clock, open_sender, caplog):
+    async with open_sender() as node:
+        stop_reading(node)
+        await send(node, LARGE)
+        with trio.fail_after(2 * STALL_TIMEOUT):
+            await node.disconnect(A)
+    assert f"last messages to '{A}' may be lost" in caplog.text
+
+
 async def test_drain_delivers_within_its_grace_period(autojump_clock, open_sender, inbox):
     async with open_sender() as node:
         await send(node, LARGE)

@@ -11,6 +11,7 @@ import trio
 
 from barnacle_trio import PeerUnreachable, open_node
 from barnacle_trio._node import delivery
+from barnacle_trio.distribution._connections import connection as connection_module
 from barnacle_trio.distribution._connections import peers
 from tests.support.beam import COOKIE, unique
 from tests.support.intruder import open_intruder, reachable_node
@@ -138,18 +139,56 @@ async def test_killed_peer_raises(nursery):
 
 
 @needs_acknowledgements
-@pytest.mark.parametrize("is_recent", [True, False])
-async def test_message_to_a_peer_that_ended_while_the_loop_was_blocked(monkeypatch, is_recent):
+async def test_peer_that_was_killed_just_before_the_end_raises(monkeypatch):
+    async def script(store):
+        async with open_node(unique("script"), cookie=COOKIE) as node:
+            await node.connect(store.name)
+            store.freeze()
+            await node.send(("inbox", store.name), bytes(LARGE))
+            await store.kill()
+            await node.nodes.wait_value(frozenset())
+
+    monkeypatch.setattr(delivery, "UNWINDING_SECONDS", WAIT_TIMEOUT)
+    async with open_store() as store:
+        with pytest.raises(PeerUnreachable, match=store.name):
+            await script(store)
+
+
+@needs_acknowledgements
+@pytest.mark.parametrize(("is_recent", "drains"), [(True, False), (False, False), (True, True)])
+async def test_message_to_a_peer_that_ended_while_the_loop_was_blocked(
+    monkeypatch, is_recent, drains
+):
     async def script():
         async with reachable_node() as (node, port), open_intruder(node, port) as peer:
             await peer.receive_all_pending()
             peer.stream.socket.shutdown(socket.SHUT_RDWR)
             node.send_nowait(("inbox", peer.name), 1)
             await node.hidden_nodes.wait_value(frozenset())
+            if drains:  # A service must not fail because its peer was stopped a moment earlier.
+                await node.drain()
 
     monkeypatch.setattr(delivery, "UNWINDING_SECONDS", WAIT_TIMEOUT if is_recent else 0)
-    with pytest.raises(PeerUnreachable, match="may be lost") if is_recent else nullcontext():
+    raises = is_recent and not drains
+    with pytest.raises(PeerUnreachable, match="may be lost") if raises else nullcontext():
         await script()
+
+
+async def test_failed_write_leaves_time_to_read_what_has_arrived(monkeypatch):
+    monkeypatch.setattr(connection_module, "READ_GRACE_PERIOD", 0)
+    async with (
+        open_node(unique("sender"), cookie=COOKIE) as sender,
+        open_node(unique("receiver"), cookie=COOKIE) as receiver,
+        receiver.open_mailbox("inbox") as inbox,
+    ):
+        await sender.connect(receiver.name)
+        await receiver.wait_for_node(sender.name)
+        receiver._runtime.peers.get(sender.name)._close_after_grace_period()
+        await trio.sleep(0.01)
+        assert sender.name in receiver.nodes.value
+
+        await sender.send(("inbox", receiver.name), 1)
+        assert await inbox.receive() == 1
 
 
 @needs_acknowledgements
@@ -251,7 +290,7 @@ async def test_beam_that_stays_frozen_raises(beam, monkeypatch):
 
 @needs_freezing
 async def test_beam_that_froze_after_reading_does_not_raise(beam, monkeypatch):
-    monkeypatch.setattr(peers, "PROBE_INTERVAL", 0)
+    monkeypatch.setattr(peers, "PROBE_INTERVAL", 3600)  # The message itself must cause a probe.
     async with open_script_beside(beam) as node:
         await node.send(("nobody", beam.name), 1)
         connection = node._runtime.peers.get(beam.name)

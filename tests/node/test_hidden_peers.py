@@ -37,6 +37,22 @@ async def test_client_reaches_its_worker(hidden):
         await check_client_reaches(client, worker)
 
 
+@pytest.mark.parametrize("method", ["broadcast", "multicall"])
+async def test_new_client_waits_for_its_workers(method):
+    async with (
+        open_node(unique("worker"), cookie=COOKIE) as worker,
+        worker.open_mailbox("inbox") as inbox,
+        open_client_node(epmd([worker.name]), cookie=COOKIE) as client,
+    ):
+        if method == "broadcast":
+            await client.broadcast("inbox", 1)
+            assert client.nodes.value == {worker.name}
+            assert await inbox.receive() == 1
+        else:
+            with worker.expose({("m", "abs"): abs}):
+                assert await client.multicall("m", "abs", -1) == ({worker.name: 1}, {})
+
+
 @in_loop
 async def test_client_reaches_its_worker_on_asyncio():
     async with (

@@ -163,6 +163,14 @@ def test_variables_of_a_kubernetes_service_do_not_count(monkeypatch, service):
     assert read_tls_variables() is None
 
 
+@pytest.mark.parametrize("name", ["BARNACLE_TLS", "BARNACLE_TLSCERT"])
+async def test_variable_without_the_separator_is_an_error(monkeypatch, name):
+    monkeypatch.setenv(name, "true")
+    with pytest.raises(ConfigurationError, match=f"sets {name}, but"):
+        async with open_node(unique("shop"), cookie=COOKIE):
+            pass
+
+
 @pytest.mark.parametrize("value", ["", " ", '""'])
 async def test_empty_variables_count_as_unset(monkeypatch, caplog, value):
     monkeypatch.setenv("BARNACLE_TLS_CERT", value)
