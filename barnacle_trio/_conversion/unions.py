@@ -240,7 +240,8 @@ def _option(name: str, some: Conversion) -> Conversion:
             return some.load(term[1])
         raise mismatch(f"an Option for {name}", term)
 
-    return Conversion(name, dump, load, shapes={(Atom, _NONE), (tuple, _SOME)})
+    shapes = {(Atom, _NONE), (tuple, _SOME)}
+    return Conversion(name, dump, load, shapes=shapes, tuple_fields={"some": some})
 
 
 def _result(name: str, ok: Conversion, error: Conversion) -> Conversion:
@@ -256,4 +257,5 @@ def _result(name: str, ok: Conversion, error: Conversion) -> Conversion:
             return error.load(term[1])
         raise mismatch(f"a Result for {name}", term)
 
-    return Conversion(name, dump, load, shapes={(tuple, _OK), (tuple, _ERROR)})
+    shapes = {(tuple, _OK), (tuple, _ERROR)}
+    return Conversion(name, dump, load, shapes=shapes, tuple_fields={"ok": ok, "error": error})
