@@ -11,8 +11,9 @@ many calls   `many.py`, `many_timeouts.py`          `batches.py`
 a stream     `reading.py`, `stream_attempt.py`      `stream_server.py`
 ===========  =====================================  ==========================================
 
-During a deployment, `declaration.py`, `versions.py` and `binding.py` match the two sides' versions
-of a function. `tracing.py`, `propagation.py` and `statistics.py` serve both sides too.
+During a deployment, `declaration.py`, `layouts.py`, `versions.py` and `binding.py` match the two
+sides' versions of a function. `tracing.py`, `propagation.py` and `statistics.py` serve both sides
+too.
 
 A call's *nesting level* says whether another call waits for it, and whether that one holds a lock.
 Workers use it to prevent deadlocks, as for any job.

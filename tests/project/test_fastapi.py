@@ -146,7 +146,7 @@ async def get(request: Request) -> str:
 async def test_uvicorn_waits_for_a_request_before_the_drain(
     seconds, options, status, tmp_path, port, nursery
 ):
-    @remote
+    @remote(name="confirm")
     async def confirm() -> str:
         send_signal(web.process, signal.SIGTERM)
         await trio.sleep(seconds)

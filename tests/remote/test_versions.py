@@ -1,6 +1,5 @@
 """Callers and workers whose versions of a function differ, as during a deployment."""
 
-import logging
 import random
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -75,9 +74,8 @@ async def tally(caller, function, *args, count=40, **kwargs):
         ("(a, c, /)", "(c, a, /)", (1, 5), {}, {"a": 1, "c": 5}),
         ("(a, c)", "(a, *, c)", (1, 5), {}, {"a": 1, "c": 5}),
         ("(a, b=0, c=0)", "(a, c=7)", (1,), {"c": 5}, {"a": 1, "c": 5}),
-        ("(a, c)", "(a, renamed)", (1, 5), {}, {"a": 1, "renamed": 5}),
+        ("(a, c)", "(a, renamed=0, c=0)", (1, 5), {}, {"a": 1, "renamed": 0, "c": 5}),
         ("(a, c=1)", "(a, c=2)", (1,), {}, {"a": 1, "c": 2}),
-        ("(a, *rest)", "(a, b)", (1, 5), {}, {"a": 1, "b": 5}),
         ("(a, b, *rest)", "(b, a, *rest)", (1, 2, 3), {}, {"a": 1, "b": 2, "rest": (3,)}),
         ("(a, c)", "(*args, **kwargs)", (1,), {"c": 5}, {"args": (1,), "kwargs": {"c": 5}}),
         ("(*args, **kwargs)", "(a, b=0, c=0)", (1, 5), {}, {"a": 1, "b": 5, "c": 0}),
@@ -117,6 +115,10 @@ async def test_callers_without_a_declaration_are_bound_by_position(autojump_cloc
 
 
 MISFITS = [
+    ("(a, cents)", "(a, euros)", (1, 5), {}, "TypeError"),
+    ("(a, cents, /)", "(a, euros=0, /)", (1, 5), {}, "TypeError"),
+    ("(a, *cents)", "(a, *euros)", (1, 5), {}, "TypeError"),
+    ("(a, *rest)", "(a, b)", (1, 5), {}, "TypeError"),
     ("(a, b, c=0)", "(a, c=0)", (1, 2), {}, "TypeError"),
     ("(a, *, b=0)", "(a)", (1,), {"b": 0}, "TypeError"),
     ("(a, b=0)", "(a, renamed=0)", (1,), {"b": 2}, "TypeError"),
@@ -167,7 +169,7 @@ async def test_unreadable_result_shows_both_declarations(autojump_clock):
         ("shop", "__main__", "(a)", False),
         ("__main__", "shop", "(a)", False),
         ("shop", "__main__", "(a, b=1)", True),
-        ("shop", "other", "(a)", True),
+        ("shop", "other", "(a)", False),  # Both have a name.
     ],
 )
 async def test_timeout_names_only_real_differences(
@@ -212,77 +214,17 @@ async def test_fit_depends_on_the_arguments_of_each_call(autojump_clock):
 
 
 @pytest.mark.parametrize(
-    ("our_module", "signature", "module", "shares"),
-    [
-        ("shop", "(text, language='en')", "other", True),
-        ("shop", "(sentence)", "shop", True),
-        ("shop", "(sentence)", "other", False),
-        ("__main__", "(sentence)", "__main__", False),
-    ],
+    ("signature", "module", "shares"),
+    [("(text, language='en')", "other", True), ("(sentence)", "shop", False)],
 )
-async def test_which_workers_share_the_calls(autojump_clock, our_module, signature, module, shares):
-    ours = named("ours", "(text)", module=our_module, seconds=1)
+async def test_which_workers_share_the_calls(autojump_clock, caplog, signature, module, shares):
+    ours = named("ours", "(text)", seconds=1)
     theirs = named("theirs", signature, module=module, seconds=1)
 
     async with open_versions(ours, theirs) as (caller, _, _):
         expected = {"ours": 20, "theirs": 20} if shares else {"ours": 40}
         assert await tally(caller, ours, "x") == expected
-
-
-@pytest.mark.parametrize("fault", ["drain", "freeze", "disconnect"])
-async def test_standby_worker_takes_over(autojump_clock, fault):
-    ours = named("ours", "(text, seconds=0)").implement(
-        version("(text, seconds)", body="await trio.sleep(seconds); return 'ours'")
-    )
-    standby = named("standby", "(sentence)", module="other")
-
-    async with (
-        open_versions(ours, standby) as (caller, (worker, _), network),
-        trio.open_nursery() as nursery,
-    ):
-        assert await caller.run(ours, "x") == "ours"
-        if fault == "drain":
-            nursery.start_soon(caller.run, ours, "x", 5)
-            await trio.sleep(0.1)
-            nursery.start_soon(worker.drain)
-            await trio.sleep(0.1)
-        elif fault == "disconnect":
-            await caller.disconnect(worker.name)
-        else:
-            network.cut(CALLER, worker.name)
-            with pytest.raises(TimeoutError):
-                await caller.run(ours.options(timeout=0.2), "x")
-
-        assert await caller.run(ours.options(timeout=0.2), "x") == "standby"
-
-
-async def test_timeout_at_a_healthy_worker_does_not_wake_the_standby(autojump_clock):
-    ours = named("ours", "(text)", seconds=1)
-    async with open_versions(ours, named("standby", "(sentence)", module="other")) as (caller, *_):
-        with pytest.raises(TimeoutError):
-            await caller.run(ours.options(timeout=0.2), "x")
-        assert await caller.run(ours, "x") == "ours"
-
-
-@pytest.mark.parametrize(
-    ("versions", "warnings"),
-    [
-        ([("(a)", "shop"), ("(b)", "shop"), ("(c)", "shop")], 1),
-        ([("(a)", "shop"), ("(a)", "other")], 1),
-        ([("(a)", "shop"), ("(a: int = 1)", "__main__")], 0),
-        ([("(b)", "other")], 0),
-    ],
-)
-async def test_different_functions_of_one_name_are_logged_once(
-    autojump_clock, caplog, versions, warnings
-):
-    functions = [version(signature, module=module) for signature, module in versions]
-    async with open_versions(*functions) as (caller, _, _):
-        await tally(caller, version("(a)"), 1)
-
-    logged = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert len(logged) == warnings
-    assert all("have different declarations: w" in message for message in logged)
+    assert not caplog.messages
 
 
 def test_declaration_hides_defaults():

@@ -76,11 +76,7 @@ def _is_waiting(world: World, call: Call) -> bool:
 def _could_start(world: World, call: Call, machine: Machine) -> bool:
     name = call.work.function
     has_slot = machine.used_slots[name] < world.plan.limits[name]
-    return has_slot and not _is_standby(world, call, machine) and machine.is_available_for(call)
-
-
-def _is_standby(world: World, call: Call, machine: Machine) -> bool:
-    return world.plan.change == "rename and move" and machine.version.is_new != call.work.is_new
+    return has_slot and machine.is_available_for(call)
 
 
 def _may_be_avoided(world: World, call: Call, machine: Machine) -> bool:
@@ -93,7 +89,6 @@ def _may_be_avoided(world: World, call: Call, machine: Machine) -> bool:
         and call.work.node is None
         and other.serving_since < math.inf
         and not other.is_leaving
-        and not _is_standby(world, call, other)
     )
 
 

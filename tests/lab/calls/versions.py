@@ -41,7 +41,7 @@ CHANGES = {
     "remove": (inserted, original),
     "reorder": (inserted, reordered),
     "rename": (original, renamed),
-    "rename and move": (original, renamed),
+    "move": (original, original),
     "require": (original, required),
     "retype": (original, retyped),
 }
@@ -61,7 +61,7 @@ class Version:
 
     @property
     def module(self) -> str:
-        return "billing" if self.change == "rename and move" and self.is_new else "shop"
+        return "billing" if self.change == "move" and self.is_new else "shop"
 
     def arguments(self, call: int) -> list:
         """Return a distinct value for each parameter after the request."""
@@ -70,24 +70,20 @@ class Version:
         return [number if p.annotation is int else [number] for number, p in numbers]
 
     def meaning(self, args, kwargs) -> dict:
-        """Return the arguments other than the request and defaults, by their original names."""
+        """Return the arguments other than the request and defaults, by name."""
         values = self.signature.bind(None, *args, **kwargs).arguments
-        return {_original_name(name): value for name, value in values.items() if value}
+        return {name: value for name, value in values.items() if value}
 
     def can_take(self, values: dict) -> bool:
         """Return whether this version can run a call with this `meaning`."""
         _request, *parameters = self.signature.parameters.values()
-        by_name = {_original_name(p.name): p for p in parameters}
+        by_name = {p.name: p for p in parameters}
         return values.keys() <= by_name.keys() and all(
             (p.annotation is int) == (type(values[name]) is int)
             if name in values
             else p.default is not p.empty
             for name, p in by_name.items()
         )
-
-
-def _original_name(name):
-    return "cents" if name == "amount" else name
 
 
 @cache
