@@ -1,6 +1,6 @@
 """A call reaches neither another module's function, nor a version with a renamed field."""
 
-import pickle  # noqa: TID251
+import pickle  # noqa: TID251 - only the tests' own pickles are loaded
 import sys
 from types import ModuleType
 
