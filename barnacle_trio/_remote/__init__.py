@@ -1,7 +1,8 @@
 """Remote functions: typed calls on top of jobs and streams.
 
 `function.py` defines them, and `signature.py` and `exceptions.py` convert what they take, return
-and raise. docs/internals/protocol.md describes the messages.
+and raise. `source.py` and `implementation.py` find mistakes in a definition.
+docs/internals/protocol.md describes the messages.
 
 ===========  =====================================  ==========================================
 topic        caller's side                          worker's side

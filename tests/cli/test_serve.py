@@ -343,7 +343,8 @@ async def test_module_may_configure_logging(write_modules, tmp_path):
         import logging
         logging.basicConfig(format="mine: %(message)s", level="INFO")
         @remote
-        def nothing(): ...
+        def nothing():
+            pass
         """
     )
     async with serving("app", cwd=tmp_path) as worker:
@@ -471,7 +472,8 @@ REPORT_IMPORTS = """
 
     sys.addaudithook(report)
     @remote
-    def nothing(): ...
+    def nothing():
+        pass
 """
 
 

@@ -68,7 +68,8 @@ def limit_of_two_names(monkeypatch):
 
 
 @remote
-async def work() -> None: ...
+async def work() -> None:
+    pass
 
 
 async def fail() -> None:

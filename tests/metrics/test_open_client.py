@@ -22,7 +22,8 @@ from tests.support.process import WAIT_TIMEOUT
 
 
 @remote
-async def work() -> None: ...
+async def work() -> None:
+    pass
 
 
 @pytest.fixture

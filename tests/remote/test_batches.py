@@ -1,7 +1,6 @@
 """`implement(..., batch=, max_concurrent=)`. Tests in virtual time use async implementations."""
 
 import asyncio
-import os
 import pickle  # noqa: TID251 - only the tests' own pickles are loaded
 from collections import namedtuple
 
@@ -146,11 +145,11 @@ async def test_invalid_arguments_and_failed_batches():
     [
         ([1], "expected 2, got 1"),
         (
-            ([1, 2],) * 3,
+            [[1, 2]] * 3,
             "expected 2, got 3. For several outputs with one row for each call, return list(zip(",
         ),
-        (namedtuple("TopK", "values indices")(1, 2), "got the named tuple TopK"),
-        (os.terminal_size((1, 2)), "got the named tuple terminal_size"),
+        (namedtuple("TopK", "values indices")(1, 2), "got a tuple"),
+        (([1, 2], [3, 4]), "got a tuple"),
         ("ab", "got str"),
         ({1: 1, 2: 2}, "got dict"),
         (None, "got None"),
@@ -163,29 +162,24 @@ async def test_wrong_results_fail_all_calls(results, problem):
             assert f"one result for each call: {problem}" in error.message
 
 
-def test_plain_tuple_has_a_result_for_each_call():
-    assert scale.implement(lambda values, factor: tuple(values), batch=2)(7) == 7
-
-
 Factor = int | None
 
 
-def test_warning_for_a_parameter_that_expects_one_value(caplog):
+def test_parameter_that_expects_one_value_is_refused():
     def annotated(values: "list[int] | int", *, factor: "int | None", unused: bool = False): ...
 
     scale.implement(scale_all, batch=2)
     scale.implement(annotated)
-    assert not caplog.messages
-    scale.implement(annotated, batch=2)
-    scale.implement(lambda values, factor=2: values, batch=2)
-    assert ["a single value for: factor." in message for message in caplog.messages] == [True, True]
+    for implementation in (annotated, lambda values, factor=2: values):
+        with pytest.raises(ConfigurationError, match=r"a single value for: factor\."):
+            scale.implement(implementation, batch=2)
 
 
-def test_warning_for_one_value_resolves_each_annotation(caplog):
+def test_check_for_one_value_resolves_each_annotation():
     def annotated(values: "OnlyForTypeCheckers", factor: "Factor"): ...  # noqa: F821
 
-    remote(lambda values, factor: 0, name="scale").implement(annotated, batch=2)
-    assert "a single value for: factor." in caplog.text
+    with pytest.raises(ConfigurationError, match=r"a single value for: factor\."):
+        remote(lambda values, factor: 0, name="scale").implement(annotated, batch=2)
 
 
 async def test_wrong_result_of_a_batch_of_one_is_not_a_listed_exception():

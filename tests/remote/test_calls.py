@@ -24,11 +24,10 @@ from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.remote.shop import CALLER, ONE, ORDER, TWO, Order, discount, nap, open_cluster, tokens
 
 
-def test_direct_call_warns_only_of_an_ignored_node():
+def test_direct_call_refuses_only_the_option_node():
     assert discount.options(timeout=1, retries=2)(ORDER, percent=50).total == 100
-    with pytest.warns(RuntimeWarning, match=f"not on {ONE}.*node.run") as caught:
-        assert discount.options(node=ONE)(ORDER, percent=50).total == 100
-    assert caught[0].filename == __file__
+    with pytest.raises(ConfigurationError, match=f"not on {ONE}.*node.run"):
+        discount.options(node=ONE)(ORDER, percent=50)
 
 
 def test_decorated_function_looks_like_the_original():

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from barnacle_trio import RemoteError, remote
+from barnacle_trio import ConfigurationError, RemoteError, remote
 from barnacle_trio._remote.function import with_max_concurrent
 from tests.remote.shop import ONE, open_cluster, read
 
@@ -42,6 +42,34 @@ def salary_in_process(user: str) -> int:
     return 42
 
 
+@wrapt.decorator
+def traced(function, _instance, args, kwargs):
+    return function(*args, **kwargs)
+
+
+class Forwarding:
+    def __init__(self, function):
+        self._function = function
+
+    def __getattr__(self, name):
+        return getattr(self._function, name)
+
+
+@Forwarding
+@remote
+def forwarded(user: str) -> int:
+    return 42
+
+
+def define_nested():
+    @admins_only
+    @remote
+    def nested(user: str) -> int:
+        return 42
+
+    return nested
+
+
 @remote
 def declared(user: str) -> int:
     raise NotImplementedError
@@ -56,6 +84,7 @@ def declared(user: str) -> int:
         pytest.param(with_max_concurrent(salary, 2), id="with_max_concurrent"),
         pytest.param(admins_only(declared.implement(lambda _user: 42)), id="implemented"),
         pytest.param(declared.implement(salary), id="as implementation"),
+        pytest.param(salary.implement(salary, max_concurrent=2), id="as its own implementation"),
     ],
 )
 async def test_worker_calls_through_a_proxy(function, caplog):
@@ -95,11 +124,15 @@ async def test_proxy_of_a_batched_function_gets_single_calls(caplog):
         pytest.param(salary.implement(len), id="implement"),
         pytest.param(salary.options(timeout=5), id="options"),
         pytest.param(admins_only(salary_in_process), id="not importable"),
+        pytest.param(traced(salary.implement(len)), id="inside another proxy"),
+        pytest.param(forwarded.implement(len), id="without wrapt"),
+        pytest.param(define_nested().implement(len), id="nested, implement"),
+        pytest.param(define_nested().options(timeout=5), id="nested, options"),
     ],
 )
-async def test_skipped_proxy_is_logged(function, single_node, nursery, caplog):
-    await nursery.start(single_node.serve, function)
-    assert f"remote calls of {function.name}() skip a decorator" in caplog.text
+async def test_skipped_proxy_is_refused(function, single_node, nursery):
+    with pytest.raises(ConfigurationError, match=f"skip a decorator, because {function.name}"):
+        await nursery.start(single_node.serve, function)
 
 
 def with_asyncio_run(function):
@@ -194,7 +227,7 @@ async def test_other_plain_wrappers_run_in_the_event_loop(autojump_clock):
                     nursery.start_soon(caller.run, cached, 1)
 
 
-def test_decorator_without_wraps_is_logged_once(caplog):
+def test_decorator_without_wraps_is_refused():
     def careless(function):
         def wrapper(*args, **kwargs):
             return function(*args, **kwargs)
@@ -206,11 +239,26 @@ def test_decorator_without_wraps_is_logged_once(caplog):
 
     def price(item: str) -> int: ...
 
-    remote(careless(price), name="price")
-    remote(careful(price))
-    assert caplog.messages == []
+    assert remote(careless(price), name="price").name == "price"
+    assert remote(careful(price)).name == "price"
+    with pytest.raises(ConfigurationError, match=r"use functools\.wraps"):
+        remote(careless(price))
 
-    remote(careless(price))
-    remote(careless(len))
-    (message,) = caplog.messages
-    assert "is then named 'wrapper'" in message
+
+@pytest.mark.parametrize("name", [None, "price"])
+def test_wrapper_with_parameters_of_its_own_is_refused(name):
+    def requires(role):
+        def decorate(function):
+            def wrapper(user, *args):
+                return function(user, *args) if user == role else None
+
+            return wrapper
+
+        return decorate
+
+    with pytest.raises(ConfigurationError, match=r"use functools\.wraps"):
+
+        @remote(name=name)
+        @requires("admin")
+        def price(user: str, item: str) -> int:
+            return 1

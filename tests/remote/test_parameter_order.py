@@ -1,13 +1,11 @@
-"""An implementation gets its arguments by position, so `implement` warns of another order."""
+"""An implementation gets its arguments by position, so `implement` refuses another order."""
 
-import re
 from functools import partial
 from unittest.mock import Mock, create_autospec
 
 import pytest
 
-from barnacle_trio import remote
-from tests.remote.shop import open_cluster
+from barnacle_trio import ConfigurationError, remote
 
 
 @remote
@@ -19,16 +17,10 @@ class Mailer:
     def send(self, sender, recipient): ...
 
 
-def misplaced_arguments(caplog):
-    """Return the argument and the receiving parameter that each warning names."""
-    pattern = r"WARNING.* send\(\) gets the argument '(\w+)' in its parameter '(\w+)'"
-    return re.findall(pattern, caplog.text)
-
-
 @pytest.mark.parametrize("batch", [None, 2])
-def test_warning_for_swapped_parameters(batch, caplog):
-    send.implement(lambda recipient, sender: None, batch=batch)
-    assert misplaced_arguments(caplog) == [("sender", "recipient"), ("recipient", "sender")]
+def test_swapped_parameters_are_refused(batch):
+    with pytest.raises(ConfigurationError, match="argument 'sender' in its parameter 'recipient'"):
+        send.implement(lambda recipient, sender: None, batch=batch)
 
 
 @pytest.mark.parametrize("batch", [None, 2])
@@ -38,11 +30,12 @@ def test_warning_for_swapped_parameters(batch, caplog):
         pytest.param(lambda author, extra=None, recipient=None: None, id="positional"),
         pytest.param(lambda author, extra=None, *, recipient=None: None, id="keyword-only"),
         pytest.param(lambda author, *extra, recipient=None: None, id="*args"),
+        pytest.param(lambda *extra, recipient=None: None, id="only *args"),
     ],
 )
-def test_warning_for_declared_name_behind_extra_parameter(implementation, batch, caplog):
-    send.implement(implementation, batch=batch)
-    assert misplaced_arguments(caplog) == [("recipient", "extra")]
+def test_declared_name_behind_extra_parameter_is_refused(implementation, batch):
+    with pytest.raises(ConfigurationError, match="argument 'recipient' in its parameter 'extra'"):
+        send.implement(implementation, batch=batch)
 
 
 @pytest.mark.parametrize("batch", [None, 2])
@@ -57,23 +50,15 @@ def test_warning_for_declared_name_behind_extra_parameter(implementation, batch,
         pytest.param(create_autospec(Mailer, instance=True).send, id="mock with a signature"),
     ],
 )
-def test_no_warning_for_parameters_in_order(implementation, batch, caplog):
-    send.implement(implementation, batch=batch)
-    assert not caplog.messages
+def test_parameters_in_order_are_accepted(implementation, batch):
+    assert send.implement(implementation, batch=batch).implementation is implementation
 
 
-def test_no_warning_for_keyword_only_parameters(caplog):
+def test_keyword_only_and_variadic_parameters_have_no_order():
     @remote
-    def execute(command: str, args: list[str], *, user: str, folder: str) -> None: ...
+    def execute(kwargs: str, args: list[str], *, user: str, folder: str) -> str: ...
 
-    execute.implement(lambda command, args, folder, user: None)
-    execute.implement(Mock())  # Its `*args` has the same name as a declared parameter.
-    assert not caplog.messages
-
-
-async def test_swapped_parameters_still_get_arguments_by_position():
-    async def swapped(recipient, sender):
-        return f"from {sender} to {recipient}"
-
-    async with open_cluster(send.implement(swapped)) as (caller, _):
-        assert await caller.run(send, sender="a", recipient="b") == "from b to a"
+    reordered = execute.implement(lambda kwargs, args, folder, user: user)
+    assert reordered("", [], user="ann", folder="home") == "ann"
+    # The `*args` and `**kwargs` of a mock have the same names as two declared parameters.
+    assert execute.implement(Mock(return_value="done"))("", [], user="", folder="") == "done"

@@ -132,7 +132,8 @@ async def markup(text: Literal["<i>y</i>"]) -> None:
 
 
 @remote(name="<b>x</b>")
-async def other_markup(text: str, count: int) -> None: ...
+async def other_markup(text: str, count: int) -> None:
+    pass
 
 
 FUNCTIONS = {f.__name__: f for f in (embed, quote, tokens, markup, other_markup)}
