@@ -220,7 +220,8 @@ ShopSlug = Annotated[Slug, Field(pattern="^shop-")]
 )
 async def test_replaced_constraint_gets_one_warning(annotation, value, dropped, caplog):
     @remote
-    async def check(item: annotation) -> None: ...
+    async def check(item: annotation) -> None:
+        pass
 
     async with open_cluster(check) as (caller, _):
         await caller.run(check, value)
