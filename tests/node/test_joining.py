@@ -288,7 +288,7 @@ async def test_brief_operation_hurries_delayed_dials(autojump_clock, new):
     dial_times = []
     async with open_barnacle(epmd(MANY), hanging_dials(new, dial_times)):
         await trio.sleep(0.25)
-        await new.workers(reload)
+        await new.group_members("scope", "group")
     assert set(dial_times) == {0.25}
 
 
@@ -649,7 +649,7 @@ async def test_brief_operations_share_one_second_and_warn_once(autojump_clock, n
     async with open_barnacle(hang, new), open_pubsub(new, "App") as pubsub:
         await trio.sleep(2)
         with trio.move_on_after(0.25):
-            await new.workers(reload)
+            await new.group_members("scope", "group")
         assert [await seconds_for(pubsub.broadcast, "t", 1) for _ in range(3)] == [0.75, 0, 0]
 
     [warning] = [record for record in caplog.records if record.levelno >= logging.WARNING]
@@ -664,7 +664,7 @@ async def test_silent_peer_does_not_extend_the_second(autojump_clock, network, n
 
     async with network.open_node(OLD[0]), open_barnacle(hang, new):
         nursery.start_soon(connect_and_cut)
-        assert await seconds_for(new.workers, reload) == 1
+        assert await seconds_for(new.group_members, "scope", "group") == 1
 
 
 async def test_remote_calls_do_not_wait(autojump_clock, old, new):
