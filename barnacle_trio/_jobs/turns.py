@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Protocol
 
@@ -12,8 +13,7 @@ from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.running import RunningCall, RunningCalls
 from barnacle_trio._formatting import safe_repr
-from barnacle_trio.etf import Limits
-from .protocol import Payload, encode_payload
+from .protocol import Payload
 from .queue_items import JobRequest, Turn
 from .scheduler import Scheduler
 from .slots import FunctionCall
@@ -38,7 +38,7 @@ class TurnOutput(Protocol):
         """Ask the worker to send its buffered results and to run its scheduler soon."""
 
 
-def encode_batch(results: Any, limits: Limits) -> list[Payload | Failure]:
+def encode_batch(encode: Callable[[Any], Payload], results: Any) -> list[Payload | Failure]:
     """Encode the results of a batch one by one, so that a bad one fails only its own job."""
     if not isinstance(results, list):
         raise TypeError(
@@ -48,17 +48,17 @@ def encode_batch(results: Any, limits: Limits) -> list[Payload | Failure]:
 
     # An exception that several jobs share becomes one failure, so that it is logged once.
     distinct = {id(result): result for result in results}
-    encoded = {key: _encode_item(result, limits) for key, result in distinct.items()}
+    encoded = {key: _encode_item(encode, result) for key, result in distinct.items()}
     return [encoded[id(result)] for result in results]
 
 
-def _encode_item(result: Any, limits: Limits) -> Payload | Failure:
+def _encode_item(encode: Callable[[Any], Payload], result: Any) -> Payload | Failure:
     if isinstance(result, BaseException):
         return Failure.capture(result)
     if type(result) is PickledFailure:  # From a remote function in a worker process.
         return result.unpickle()
     try:
-        return encode_payload(result, limits)
+        return encode(result)
     except Exception as error:
         return Failure.capture(error)
 

@@ -1,0 +1,27 @@
+"""Explains a result that exceeds a node's limits. The caller must know that the work was done."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from barnacle_trio.etf import DecodeError, EncodeError
+
+T = TypeVar("T")
+
+
+def encode_result(label: str, encode: Callable[..., T], /, *args: Any) -> T:
+    """Return ``encode(*args)``, which encodes a result or a stream item of a function."""
+    try:
+        return encode(*args)
+    except EncodeError as error:
+        explain_result_error(label, error)
+        raise
+
+
+def explain_result_error(label: str, error: EncodeError | DecodeError) -> None:
+    """Add to ``error`` which function's result it is about, and that this function has run."""
+    side = "the worker cannot send" if isinstance(error, EncodeError) else "the caller cannot read"
+    prefix = f"{label}() has run, but {side} its result: "
+    if not str(error).startswith(prefix):
+        error.args = (f"{prefix}{error}",)
