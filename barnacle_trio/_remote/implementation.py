@@ -10,7 +10,7 @@ from typing import Any
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._util.callables import redacted_repr, signature_of
 
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -27,7 +27,7 @@ def check_implementation(
         )
 
     declared = signature_of(declaration).parameters.values()
-    args = [p.name for p in declared if p.kind in _POSITIONAL]
+    args = [p.name for p in declared if p.kind in POSITIONAL_KINDS]
     kwargs = {p.name: None for p in declared if p.kind is p.KEYWORD_ONLY}
     try:
         signature = signature_of(implementation)

@@ -102,6 +102,8 @@ def _last_name(expression: ast.expr) -> str:
     match expression:
         case ast.Call(function):
             return _last_name(function)
-        case ast.Name(name) | ast.Attribute(attr=name):
+        case ast.Name(name):
+            return name
+        case ast.Attribute(attr=name):
             return name
     return ""
