@@ -2,6 +2,7 @@
 
 import random
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
@@ -30,14 +31,17 @@ from pydantic import (
     BeforeValidator,
     Field,
     NegativeInt,
+    PlainValidator,
     PositiveInt,
     SkipValidation,
     StringConstraints,
+    WrapValidator,
 )
+from pydantic_core import core_schema
 
-from barnacle_trio import from_term, remote, to_term
+from barnacle_trio import ConfigurationError, RemoteError, from_term, remote, to_term
 from barnacle_trio._conversion import constraints
-from barnacle_trio._conversion.constraints import _warn_once
+from barnacle_trio.testing import open_client
 from tests.conversion.values import (
     Point,
     assert_arrives,
@@ -156,6 +160,8 @@ def random_case(rng):
     plain = rng.choice(list(SAMPLES))
     values, constraints, validators = SAMPLES[plain]
     metadata = rng.sample(constraints, rng.randint(1, 2))
+    if {type(item) for item in metadata} in ({Gt, type(Field())}, {MinLen, Len}):
+        del metadata[0]  # Pydantic could drop it, which the library does not.
     metadata += rng.choices(validators, k=rng.randint(0, 2))
     annotation = Annotated[plain, *metadata]
     match rng.randrange(7):
@@ -200,7 +206,7 @@ def test_verdict_is_that_of_validate_call(caplog):
             verdicts.append(is_accepted(from_term, to_term(value, plain), annotation))
             assert verdicts[-1] == is_accepted(validate, value), (annotation, value)
     assert 0.25 < sum(verdicts) / len(verdicts) < 0.75
-    assert all("replaces it" in message for message in caplog.messages)
+    assert not caplog.messages
 
 
 Slug = Annotated[str, Field(pattern="^[a-z-]+$")]
@@ -208,39 +214,25 @@ ShopSlug = Annotated[Slug, Field(pattern="^shop-")]
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "dropped"),
+    ("annotation", "good", "bad"),
     [
-        (ShopSlug, "shop-../", "pattern='^[a-z-]+$'"),
-        (list[ShopSlug | None], ["shop-../"], "pattern='^[a-z-]+$'"),
-        (TypedDict("Shop", {"name": ShopSlug}), {"name": "shop-../"}, "pattern='^[a-z-]+$'"),
-        (Annotated[str, Len(1, 2), Len(1, 50)], "long", "max_length=2"),
-        (Annotated[PositiveInt, Gt(-7)], -1, "gt=0"),
-        (Annotated[int, MultipleOf(4), MultipleOf(6)], 6, "multiple_of=4"),
+        (ShopSlug, "shop-a", "shop-../"),
+        (ShopSlug, "shop-a", "bank"),
+        (list[ShopSlug | None], ["shop-a"], ["shop-../"]),
+        (TypedDict("Shop", {"name": ShopSlug}), {"name": "shop-a"}, {"name": "shop-../"}),
+        (Annotated[str, Len(1, 2), Len(1, 50)], "ab", "long"),
+        (
+            Annotated[str, Len(1, 2), Len(1, 50), StringConstraints(strip_whitespace=True)],
+            " ab ",
+            "long",
+        ),
+        (Annotated[PositiveInt, Gt(-7)], 1, -1),
+        (Annotated[int, MultipleOf(4), MultipleOf(6)], 12, 6),
     ],
 )
-async def test_replaced_constraint_gets_one_warning(annotation, value, dropped, caplog):
-    @remote
-    async def check(item: annotation) -> None:
-        pass
-
-    async with open_cluster(check) as (caller, _):
-        await caller.run(check, value)
-    (message,) = caplog.messages
-    assert f"{dropped} of check(): item is skipped" in message
-
-
-@pytest.mark.parametrize(
-    ("annotation", "refused"),
-    [
-        (Annotated[Slug, Field(pattern="^[a-z-]+$")], "../"),
-        (Annotated[Slug, AfterValidator(str.strip), Field(pattern="^shop-")], "shop-../"),
-        (Annotated[str, Len(1, 50), Len(2, 3)], "long"),
-        (Annotated[PositiveInt, Gt(7)], -1),
-        (Annotated[int, MultipleOf(3), MultipleOf(6)], 2),
-    ],
-)
-def test_repeated_constraint_that_loses_nothing_gets_no_warning(annotation, refused, caplog):
-    assert not is_accepted(to_term, refused, annotation)
+def test_constraints_of_the_same_kind_all_apply(annotation, good, bad, caplog):
+    assert_arrives(good, annotation)
+    assert "invalid " in dump_error(bad, annotation)
     assert not caplog.messages
 
 
@@ -249,7 +241,7 @@ def test_other_exception_warns_at_the_sender_and_refuses_at_the_receiver(constra
     annotation = list[Annotated[str, constraint]]
     term = to_term(["secret", "secret"], annotation)
     (message,) = caplog.messages
-    assert "(known) on str is skipped, because it raised KeyError" in message
+    assert "(known) on str is left to the worker, because it raised KeyError" in message
     assert load_error(term, annotation) == "[0]: invalid str: KeyError: '<value>'"
 
 
@@ -345,58 +337,179 @@ def test_model_checks_its_own_fields(caplog):
     assert not caplog.messages
 
 
-class OwnSchema:
+def plain_name(name):
+    if ".." in name:
+        raise ValueError("not a plain file name")
+    return name
+
+
+class PlainName:
     def __get_pydantic_core_schema__(self, source, handler):
-        return handler(source)
+        return core_schema.no_info_after_validator_function(plain_name, handler(source))
+
+
+def in_dataclass(annotation):
+    return make_dataclass("File", [("name", annotation)])
+
+
+def in_model(annotation):
+    return pydantic.create_model("Folder", name=annotation)
+
+
+@pytest.mark.parametrize(
+    "validator",
+    [
+        BeforeValidator(plain_name),
+        PlainValidator(plain_name),
+        WrapValidator(lambda name, handler: plain_name(handler(name))),
+        PlainName(),
+    ],
+    ids=lambda validator: type(validator).__name__,
+)
+@pytest.mark.parametrize(
+    ("nest", "term_for"),
+    [
+        (lambda name: name, lambda name: name),
+        (lambda name: list[name | None], lambda name: [name] * 20),
+        (lambda name: dict[name, int], lambda name: {name: 1}),
+        (lambda name: list[in_dataclass(name)], lambda name: [atom_map(name=name)] * 20),
+        (lambda name: in_model(in_dataclass(name)), lambda n: atom_map(name=atom_map(name=n))),
+    ],
+    ids=["alone", "union", "key", "dataclass", "model"],
+)
+def test_validator_for_raw_input_runs_at_any_depth(validator, nest, term_for, caplog):
+    annotation = nest(Annotated[str, validator])
+    assert to_term(from_term(term_for(b"a"), annotation), annotation) == term_for(b"a")
+    assert "not a plain file name" in load_error(term_for(b"../a"), annotation)
+    assert not caplog.messages
+
+
+def test_value_that_a_validator_would_tidy_is_refused():
+    name = Annotated[str, BeforeValidator(lambda name: Path(name).name), MinLen(2)]
+    assert_arrives("ab", name)
+    assert "would change this value" in dump_error("../ab", name)
+    assert "would change this value" in load_error(b"../ab", name)
+    assert "at least 2" in load_error(b"a", name)
+    assert "would change" in dump_error([2, 1], Annotated[list[int], BeforeValidator(list.sort)])
+
+
+def test_before_validator_sees_the_value_before_other_validators():
+    name = Annotated[str, AfterValidator(lambda name: name[:1]), BeforeValidator(plain_name)]
+    assert "not a plain file name" in load_error(b"a/../b", name)
+
+
+def test_change_is_recognized_where_equality_is_of_no_use():
+    clipped = Annotated[np.ndarray, BeforeValidator(lambda array: array.clip(0, 1))]
+    assert round_trip(np.ones(2), clipped).tolist() == [1, 1]
+    assert "would change" in dump_error(np.array([1.0, 2.0]), clipped)
+    assert np.isnan(round_trip(np.nan, Annotated[float, BeforeValidator(lambda x: x + 0)]))
+
+    handle = make_dataclass("Handle", [("number", int)], eq=False)
+    assert round_trip(handle(1), Annotated[handle, BeforeValidator(lambda h: h)]).number == 1
+
+
+async def test_file_need_exist_only_at_the_worker(tmp_path):
+    @remote
+    async def read(path: pydantic.FilePath) -> str:
+        return "read"
+
+    path = tmp_path / "a.txt"
+    async with open_cluster(read) as (caller, _):
+        with pytest.raises(RemoteError, match="does not point to a file"):
+            await caller.run(read, path)
+        path.touch()
+        assert await caller.run(read, path) == "read"
 
 
 class OwnMetadata(BaseMetadata):
     pass
 
 
+class OwnLimit:
+    def __get_pydantic_core_schema__(self, source, handler):
+        return handler(source) | {"max_length": 1}
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        Annotated[str, Field(pattern="(")],
+        Annotated[datetime, Timezone(...), Gt(NAIVE)],
+        list[in_dataclass(Annotated[int, OwnMetadata()])],
+        Annotated[list[int], OwnLimit()],
+    ],
+    ids=["invalid pattern", "zone", "nested", "own schema"],
+)
+def test_function_with_an_uncheckable_constraint_is_not_served(annotation):
+    @remote
+    def take(value: annotation) -> None:
+        pass
+
+    refusal = r"take\(\): value: .*cannot be checked.*AfterValidator that makes the same check"
+    with pytest.raises(ConfigurationError, match=refusal), open_client(take):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("annotation", "term", "advice"),
+    [
+        (Annotated[int | str, Gt(0)], b"a", "a type that it fits"),
+        (Annotated[Any, Gt(0)], b"a", "a type that it fits"),
+        (Annotated[list[str], BeforeValidator(str.split)], [b"a"], "already has this type"),
+        (Annotated[int, AfterValidator(lambda _, info: info.data["a"])], 1, "in a pydantic model"),
+    ],
+    ids=["union", "untyped", "parser", "info"],
+)
+def test_value_is_refused_if_its_check_cannot_run(annotation, term, advice):
+    assert advice in load_error(term, annotation)
+
+
+def test_validator_need_not_handle_none(caplog):
+    assert_arrives(None, Annotated[str | None, AfterValidator(str.strip)])
+    assert_arrives(None, Annotated[str | None, BeforeValidator(str.strip)])
+    assert "is required" in dump_error(None, Annotated[str | None, BeforeValidator(required)])
+    assert not caplog.messages
+
+
+def test_value_that_cannot_be_copied_is_checked():
+    @dataclass
+    class Unique:
+        def __deepcopy__(self, memo):
+            raise TypeError
+
+    assert "invalid" in dump_error(Unique(), Annotated[Unique, AfterValidator(lambda _: even(1))])
+
+
+def test_value_that_becomes_a_member_of_a_union_is_checked():
+    assert "greater than 0" in dump_error(0, pydantic.PositiveFloat | None)
+    assert "at least 2" in dump_error((1,), Annotated[Sequence[int], MinLen(2)] | None)
+
+
+def test_untyped_key_is_checked():
+    annotation = dict[Annotated[Any, Gt(0)], int]
+    assert "greater than 0" in dump_error({0: 1}, annotation)
+    assert "greater than 0" in load_error({0: 1}, annotation)
+
+
+def test_constraint_needs_pydantic(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    cls = make_dataclass("Payment", [("cents", Annotated[int, Gt(0)])])
+    with pytest.raises(ConfigurationError, match=r"Gt on int cannot be checked.*install"):
+        to_term(cls(1), cls)
+
+
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        (Annotated[str, Gt(0)], "a"),
-        (Annotated[str, Field(pattern="(")], "a"),
-        (Annotated[list[str], BeforeValidator(str.split)], ["a"]),
-        (pydantic.FilePath, Path("on the worker")),
-        (Annotated[datetime, Timezone(...)], NAIVE),
-        (Annotated[int, OwnSchema()], 1),
-        (Annotated[int, OwnMetadata()], 1),
-        (Annotated[int, AfterValidator(lambda _value, info: info.data["other"])], 1),
-        (Annotated[str | None, AfterValidator(str.strip)], None),
+        (pydantic.condecimal(gt=0), Decimal(1)),
+        (Annotated[int | str, Field(union_mode="left_to_right")], 1),
+        (Annotated[int | str, Field(coerce_numbers_to_str=True)], 1),
+        (list[pydantic.OnErrorOmit[int]], [1]),
     ],
-    ids=[
-        "wrong type",
-        "invalid pattern",
-        "parser",
-        "file",
-        "zone",
-        "schema",
-        "own",
-        "info",
-        "None",
-    ],
+    ids=["condecimal", "union_mode", "coerce", "omit"],
 )
-def test_constraint_that_cannot_be_checked_is_skipped_with_one_warning(annotation, value, caplog):
-    _warn_once.cache_clear()  # Another test may have skipped the same constraint.
+def test_setting_that_limits_nothing_is_accepted(annotation, value):
     assert_arrives(value, annotation)
-    assert_arrives([value, value], list[annotation])
-    (message,) = caplog.messages
-    assert "is skipped" in message
-
-
-def test_other_constraints_are_checked_beside_a_skipped_one():
-    assert "at least 2" in dump_error("a", Annotated[str, Gt(0), Len(2)])
-
-
-def test_constraints_are_skipped_without_pydantic(monkeypatch, caplog):
-    monkeypatch.setitem(sys.modules, "pydantic", None)
-    cls = make_dataclass("Payment", [("cents", Annotated[int, Gt(0)])])
-    assert_arrives(cls(0), cls)
-    (message,) = caplog.messages
-    assert "Gt on int is skipped, because a package is missing" in message
 
 
 def test_other_metadata_is_ignored(caplog):
