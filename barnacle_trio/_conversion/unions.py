@@ -57,6 +57,8 @@ def _optional(name: str, other: Conversion, resolver: Resolver) -> Conversion:
     def load(term: Any) -> Any:
         return None if term is None else other.load(term)
 
+    # The loops over the fields of a record skip the call for None.
+    dump.keeps_none = load.keeps_none = True  # type: ignore[attr-defined]
     resolver.when_resolved(check_shapes)
     unchanged = other.unchanged or NoneType
     return Conversion(

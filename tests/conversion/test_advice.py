@@ -53,13 +53,6 @@ def test_value_under_any(value):
     assert_arrives({"a": str(value)})
 
 
-def test_fields_of_a_model_that_are_set():
-    change = pydantic.create_model("Change", id=UUID, state=State, note=(str, ""))
-    fields = change(id=UUID(int=7), state=State.OPEN).model_dump(mode="json", exclude_unset=True)
-    received = change.model_validate(round_trip(fields, dict[str, Any]))
-    assert received.model_dump(exclude_unset=True) == {"id": UUID(int=7), "state": State.OPEN}
-
-
 @pytest.mark.parametrize("dtype", ["U3", object])
 def test_array_of_strings(dtype):
     labels = np.array(["cat"], dtype)

@@ -1,5 +1,7 @@
 """Models with aliases whose ``__init__`` or wrap validator makes pydantic ignore field names."""
 
+import sys
+from types import SimpleNamespace
 from typing import Annotated
 
 import numpy as np
@@ -9,12 +11,18 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from barnacle_trio import from_term, to_term
-from tests.conversion.values import assert_arrives, atom_map, load_error
+from tests.conversion.values import (
+    annotation_error,
+    assert_arrives,
+    atom_map,
+    dump_error,
+    load_error,
+)
 
 EXTRA = ["ignore", "forbid", "allow"]
 
 
-class OwnInit(BaseModel):
+class OwnInit(BaseModel, validate_by_name=True):
     def __init__(self, **data):
         super().__init__(**data)
 
@@ -30,8 +38,25 @@ class Wrapped(BaseModel):
         return self
 
 
+class Settings(BaseModel):
+    """Stands in for the ``BaseSettings`` of pydantic-settings."""
+
+    def __init__(self, **values):
+        super().__init__(**{"pageSize": 20} | values if type(self) is Configured else values)
+
+
 class Page(BaseModel):
-    page_size: Annotated[int, AfterValidator(abs)] = Field(10, alias="pageSize", le=100)
+    page_size: int = Field(10, alias="pageSize", le=100)
+
+
+class Configured(Settings, Page):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def _settings_module(monkeypatch):
+    module = SimpleNamespace(BaseSettings=Settings)
+    monkeypatch.setitem(sys.modules, "pydantic_settings.main", module)
 
 
 def assert_page_size_arrives(model):
@@ -41,7 +66,7 @@ def assert_page_size_arrives(model):
     assert_arrives(page, model, "gleam")
 
 
-@pytest.mark.parametrize("base", [OwnInit, Wrapped])
+@pytest.mark.parametrize("base", [OwnInit, Wrapped, Settings])
 @pytest.mark.parametrize("extra", EXTRA)
 @pytest.mark.parametrize(
     "options",
@@ -62,6 +87,10 @@ def test_field_with_alias_arrives(base, extra, options):
     assert from_term({}, Query).page_size == 10
 
 
+def test_sent_value_wins_over_the_sources_of_settings():
+    assert_page_size_arrives(Configured)
+
+
 class TakesAlias(Page):
     def __init__(self, pageSize=20):
         super().__init__(pageSize=pageSize)
@@ -72,42 +101,59 @@ class TakesName(Page):
         super().__init__(pageSize=page_size, **data)
 
 
-class SetsDefault(Page):
-    def __init__(self, **data):
-        data.setdefault("pageSize", 20)
-        super().__init__(**data)
-
-
-class PopsName(Page):
-    def __init__(self, **data):
-        super().__init__(pageSize=data.pop("page_size"), **data)
-
-
-class ReadsName(Page):
-    def __init__(self, **data):
-        super().__init__(pageSize=data.get("page_size", 20))
-
-
-@pytest.mark.parametrize("base", [TakesAlias, TakesName, SetsDefault, PopsName, ReadsName])
+@pytest.mark.parametrize("base", [TakesAlias, TakesName])
 @pytest.mark.parametrize("extra", EXTRA)
-def test_init_may_expect_the_name_or_the_alias(base, extra):
-    class Query(base, extra=extra):
-        def __init__(self, **data):
-            super().__init__(**data)
+@pytest.mark.parametrize("by_name", [False, True])
+def test_init_may_take_the_name_or_the_alias(base, extra, by_name):
+    class Query(base, extra=extra, validate_by_name=by_name):
+        pass
 
     assert_page_size_arrives(Query)
-    assert from_term(atom_map(page_size=-50), Query).page_size == 50
     assert "less than or equal to 100" in load_error(atom_map(page_size=101), Query)
 
 
-def test_init_takes_one_field_by_name_and_another_by_alias():
+@pytest.mark.parametrize("base", [Page, TakesAlias, TakesName])
+@pytest.mark.parametrize("style", ["elixir", "gleam"])
+def test_init_that_could_miss_a_field_is_refused(base, style):
+    class Query(base):
+        def __init__(self, **data):
+            super().__init__(**data)
+
+    message = annotation_error(list[Query], style)
+    assert "Query.__init__ could miss the field page_size" in message
+    assert "make one of them a parameter of __init__, or set validate_by_name=True" in message
+
+
+def test_init_must_take_every_field_with_an_alias():
     class Query(TakesName):
         data: str = Field("", alias="Data")
 
-    assert_arrives(Query(50, Data="x"), Query)
+    assert "could miss the field data" in annotation_error(Query)
 
 
-@pytest.mark.parametrize("base", [OwnInit, Wrapped])
+def test_init_without_aliases_may_take_any_keywords():
+    class Query(OwnInit, validate_by_name=False):
+        page_size: Annotated[int, AfterValidator(abs)] = 10
+
+    assert from_term(atom_map(page_size=-50), Query).page_size == 50
+
+
+def test_check_in_an_init_that_uses_names_runs_once():
+    calls = []
+
+    class Query(Page, validate_by_name=True):
+        def __init__(self, **data):
+            calls.append(dict(data))
+            if data["page_size"] > 60:
+                raise ValueError("too large")
+            super().__init__(**data)
+
+    assert from_term(atom_map(page_size=50), Query).page_size == 50
+    assert "too large" in load_error(atom_map(page_size=70), Query)
+    assert calls == [{"page_size": 50}, {"page_size": 70}]
+
+
+@pytest.mark.parametrize("base", [OwnInit, Wrapped, Settings])
 def test_nested_and_recursive_models(base):
     class Tree(base, alias_generator=to_camel):
         first_page: Page
@@ -129,164 +175,80 @@ def test_alias_that_is_the_name_of_another_field():
     assert_arrives(Row(_id=1, id=2), Row)
 
 
-def test_model_that_accepts_names_gets_an_alias_only_as_a_parameter():
-    class Query(TakesAlias, validate_by_name=True):
-        pass
-
-    class Capped(Page, validate_by_name=True):
-        def __init__(self, **data):
-            data["page_size"] = min(data["page_size"], 100)
-            super().__init__(**data)
-
-    assert_page_size_arrives(Query)
-    assert from_term(atom_map(page_size=500), Capped).page_size == 100
+class SetsDefault(Page, validate_by_name=True):
+    def __init__(self, **data):
+        data.setdefault("pageSize", 20)
+        super().__init__(**data)
 
 
-def test_init_that_knows_only_names():
-    aliases = {"page_size": "pageSize"}
+class LosesName(Page):
+    def __init__(self, page_size=10):
+        super().__init__(page_size=page_size)
 
-    class Query(Page):
-        def __init__(self, **data):
-            super().__init__(**{aliases[name]: value for name, value in data.items()})
 
+class SkipsEmpty(Page):
+    def __init__(self, page_size=0):
+        super().__init__(**({"pageSize": page_size} if page_size else {}))
+
+
+class AssignsAfterwards(TakesName):
+    def model_post_init(self, _context):
+        self.page_size = max(self.page_size, 1)
+
+
+@pytest.mark.parametrize("model", [SetsDefault, LosesName, SkipsEmpty, AssignsAfterwards])
+def test_changed_value_is_refused(model):
+    assert "its constructor changed page_size" in load_error(atom_map(page_size=0), model)
+
+
+def test_sender_refuses_a_value_that_would_change():
+    class Doubled(Page):
+        def __init__(self, page_size):
+            super().__init__(pageSize=2 * page_size)
+
+    assert "its constructor changed page_size" in dump_error(Doubled(1), Doubled)
+
+
+def test_array_may_be_copied_but_not_lost():
     class Samples(BaseModel, arbitrary_types_allowed=True):
-        page_size: np.ndarray = Field(alias="pageSize")
+        all_values: np.ndarray = Field(np.zeros(2), alias="allValues")
 
-        def __init__(self, **data):
-            super().__init__(**{aliases[name]: value.copy() for name, value in data.items()})
+    class Copies(Samples):
+        def __init__(self, all_values):
+            super().__init__(allValues=all_values.copy())
 
-    assert_page_size_arrives(Query)
-    assert from_term(atom_map(page_size=-50), Query).page_size == 50
-    term = to_term(Samples(page_size=np.ones(2)), Samples)
-    assert list(from_term(term, Samples).page_size) == [1, 1]
+    class Loses(Samples):
+        def __init__(self, all_values):
+            super().__init__(all_values=all_values)
 
-
-@pytest.mark.parametrize("size", [50, -50])
-def test_init_that_translates_names_stores_no_alias(size):
-    class Query(Page):
-        def __init__(self, **data):
-            super().__init__(pageSize=data.pop("page_size"))
-            self._options = data
-
-    assert from_term(atom_map(page_size=size), Query)._options == {}
+    term = to_term(Copies(np.ones(2)), Copies)
+    assert list(from_term(term, Copies).all_values) == [1, 1]
+    assert "changed all_values" in load_error(term, Loses)
 
 
-def test_init_that_translates_names_runs_once():
-    calls = []
-
-    class Query(PopsName):
-        def __init__(self, **data):
-            calls.append(data)
-            super().__init__(**data)
-
-    from_term(atom_map(page_size=50), Query)
-    assert calls == [{"page_size": 50}]
-
-
-def test_init_that_translates_only_some_names():
-    class Query(Page, extra="forbid"):
-        sort_key: str = Field("", alias="sortKey")
-
-        def __init__(self, **data):
-            data["pageSize"] = data.pop("page_size", 20)
-            super().__init__(**data)
-
-    assert_arrives(Query(page_size=50, sortKey="id"), Query)
-
-
-def test_init_that_modifies_an_argument():
-    class Query(Page, extra="forbid"):
-        options: dict[str, int]
-
-        def __init__(self, **data):
-            timeout = data["options"].pop("timeout", None)
-            super().__init__(**data)
-            self._timeout = timeout
-
-    assert from_term(atom_map(page_size=50, options={b"timeout": 5}), Query)._timeout == 5
-
-
-def test_init_that_assigns_a_field_afterwards():
-    class User(BaseModel):
-        user_name: str = Field("", alias="userName", min_length=2)
-
-        def __init__(self, **data):
-            super().__init__(**data)
-            self.user_name = self.user_name.lower()
-
-    assert from_term(atom_map(user_name=b"Ann"), User).user_name == "ann"
-    assert "at least 2 characters" in load_error(atom_map(user_name=b"A"), User)
-
-
-@pytest.mark.parametrize("base", [Page, SetsDefault])
-@pytest.mark.parametrize("size", [0, 5])
-def test_type_error_in_init_does_not_give_the_default(base, size):
-    class Query(base):
-        def __init__(self, **data):
-            super().__init__(**data)
-            if self.page_size < 10:
-                raise TypeError("too small")
-
-    assert "too small" in load_error(atom_map(page_size=size), Query)
-
-
-def test_nested_record_that_loses_a_key_is_an_error():
+def test_nested_record_that_loses_a_key_is_refused():
     class Options(TypedDict, total=False):
         page_size: int
 
-    class Query(OwnInit, alias_generator=to_camel):
+    class Query(BaseModel, alias_generator=to_camel):
         page_options: Options
+
+        def __init__(self, pageOptions):
+            super().__init__(pageOptions=pageOptions)
 
     class ByName(Query, validate_by_name=True):
         pass
 
     term = atom_map(page_options=atom_map(page_size=50))
-    assert "set validate_by_name=True" in load_error(term, Query)
+    assert "changed page_options" in load_error(term, Query)
     assert from_term(term, ByName).page_options == {"page_size": 50}
 
 
-def test_revalidated_model_that_loses_a_field_is_an_error():
+def test_revalidated_model_that_loses_a_field_is_refused():
     class Revalidated(Page, revalidate_instances="always"):
         pass
 
     class Query(OwnInit):
         first_page: Revalidated = Field(alias="firstPage")
 
-    assert "first_page changed" in load_error(atom_map(first_page=atom_map(page_size=50)), Query)
-
-
-@pytest.mark.parametrize("extra", ["ignore", "allow"])
-def test_init_that_loses_a_parameter_is_an_error(extra):
-    class Query(Page, extra=extra):
-        def __init__(self, page_size=10):
-            super().__init__(page_size=page_size)
-
-    assert "constructor did not set page_size" in load_error(atom_map(page_size=50), Query)
-    assert from_term(atom_map(page_size=10), Query).page_size == 10
-
-
-def test_init_that_loses_a_field_with_a_default_factory_is_an_error():
-    class Tags(BaseModel):
-        tag_ids: list[int] = Field(default_factory=list, alias="tagIds")
-
-        def __init__(self, tag_ids=()):
-            super().__init__(tag_ids=tag_ids)
-
-    assert "constructor did not set tag_ids" in load_error(atom_map(tag_ids=[1]), Tags)
-
-
-def test_init_may_skip_an_empty_parameter():
-    class Query(Page):
-        def __init__(self, page_size=0):
-            super().__init__(**({"pageSize": page_size} if page_size else {}))
-
-    assert from_term(atom_map(page_size=0), Query).page_size == 10
-
-
-def test_init_of_frozen_model_may_set_a_field_itself():
-    class Query(Page, frozen=True):
-        def __init__(self, page_size=10):
-            super().__init__()
-            object.__setattr__(self, "page_size", min(page_size, 100))
-
-    assert from_term(atom_map(page_size=500), Query).page_size == 100
+    assert "changed first_page" in load_error(atom_map(first_page=atom_map(page_size=50)), Query)

@@ -70,14 +70,6 @@ class Upload(pydantic.BaseModel):
     data: pydantic.Base64Bytes
 
 
-class Aliased(pydantic.BaseModel):
-    amount: int = pydantic.Field(0, alias="Amount")
-
-    def __init__(self, **fields):
-        super().__init__(**fields)
-        self.amount *= 100
-
-
 @pydantic.dataclasses.dataclass
 class Credentials:
     password: Hashed
@@ -130,7 +122,6 @@ class Setting(pydantic.BaseModel):
         (Negated(1), "[0].amount"),
         (Login(passwords={"ann": ["secret"]}), '[0].passwords["ann"][0]'),
         (Upload(data=b"WVdKalpBPT0="), "[0].data"),
-        (Aliased(Amount=1), "[0].amount"),
         (Credentials("secret"), "[0].password"),
         (Described(1), "[0].amount"),
         (Assigned("secret"), "[0].password"),

@@ -1,0 +1,128 @@
+"""Tells a Python node which fields of a pydantic model were not set, for ``exclude_unset``.
+
+Every field travels, because the receiver may have other defaults. If some were not set, the term
+ends with *flags*: a binary that has one byte for each field of the term, which is 1 if that field
+was not set. A map has them under the key `UNSET`, and a Gleam record as ``(UNSET, flags)``.
+Only Python nodes get flags, and between them a map keeps the order of its keys.
+"""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, get_args
+
+from barnacle_trio.etf import Atom
+from .evaluation import is_type_alias
+from .hints import class_of
+from .pydantic_classes import is_equal, is_model, is_sqlmodel
+
+UNSET = Atom("__unset__")
+
+
+class UnsetFields:
+    """Reads and restores which fields are not set, for the instances of one pydantic model.
+
+    Args:
+      model: the model's class.
+      may_change_fields: whether its constructor runs user code.
+    """
+
+    key = UNSET  # For the compiled loops.
+
+    def __init__(self, model: Any, *, may_change_fields: bool) -> None:
+        self.may_change_fields = may_change_fields
+        self._is_table = is_sqlmodel(model) and hasattr(model, "__table__")
+
+    def flags(self, instance: Any, names: Collection[str]) -> bytes | None:
+        """Return the flags for the fields ``names``, or None if all of them are set."""
+        # For a row that SQLAlchemy has loaded, pydantic regards no field as set.
+        if self._is_table and sys.modules["sqlalchemy"].inspect(instance).has_identity:
+            return None
+        fields_set = instance.__pydantic_fields_set__
+        if fields_set.issuperset(names):
+            return None
+        return bytes([name not in fields_set for name in names])
+
+    def restore(self, instance: Any, unset: Mapping[str, Any]) -> None:
+        """Mark fields of a new instance as not set. ``unset`` has the values that were received."""
+        names: Iterable[str] = unset
+        if self.may_change_fields:
+            if not hasattr(instance, "__pydantic_fields_set__"):  # From a wrap validator.
+                return
+            # A field that the validator of a newer version has filled in stays set.
+            stored = vars(instance)
+            names = [
+                name
+                for name, item in unset.items()
+                if stored.get(name) is item or is_equal(item, stored.get(name), if_unknown=True)
+            ]
+        instance.__pydantic_fields_set__.difference_update(names)
+
+
+def keeping_inner_unset(
+    model: Any, create: Callable[[dict[str, Any]], Any]
+) -> Callable[[dict[str, Any]], Any]:
+    """Wrap the constructor of a model whose validators may rebuild the models within it.
+
+    For example, a validator that calls ``model_dump()`` on an inner model sets all of its fields.
+    """
+    fields = model.model_fields
+    names = [name for name, field in fields.items() if _may_hold_models(field.annotation)]
+
+    def create_and_restore(values: dict[str, Any]) -> Any:
+        received = list(map(values.get, names))  # A validator may modify the dict.
+        instance = create(values)
+        if type(instance) is model:
+            _copy_unset(received, list(map(vars(instance).get, names)))
+        return instance
+
+    return create_and_restore if names else create
+
+
+def _may_hold_models(annotation: Any) -> bool:
+    if is_model(annotation) or is_type_alias(class_of(annotation)):
+        return True
+    return any(map(_may_hold_models, get_args(annotation)))
+
+
+def _copy_unset(received: Any, rebuilt: Any) -> None:
+    """Mark the fields of rebuilt models as not set, if they were not set and have not changed."""
+    kind = type(received)
+    if received is rebuilt or type(rebuilt) is not kind:
+        return
+    if kind is list or kind is tuple:
+        if len(received) == len(rebuilt) and not all(map(operator.is_, received, rebuilt)):
+            for pair in zip(received, rebuilt, strict=True):
+                _copy_unset(*pair)
+    elif kind is dict:
+        _copy_unset(list(received.values()), list(map(rebuilt.get, received)))
+    elif is_model(kind):
+        for name in rebuilt.model_fields_set - received.model_fields_set:
+            if is_equal(vars(received).get(name), vars(rebuilt).get(name), if_unknown=True):
+                rebuilt.model_fields_set.discard(name)
+        _copy_unset(vars(received), vars(rebuilt))
+
+
+def flags_of_map(term: Any) -> bytes | None:
+    """Return the flags of a map, or None if it has none."""
+    flags = term.get(UNSET) if type(term) is dict else None
+    return flags if type(flags) is bytes and len(flags) == len(term) - 1 else None
+
+
+def split_flags(items: tuple[Any, ...]) -> tuple[tuple[Any, ...], bytes | None]:
+    """Split the items of a tuple into the fields of a Gleam record, and its flags or None."""
+    last = items[-1] if items else None
+    if type(last) is tuple and len(last) == 2 and last[0] is UNSET and type(last[1]) is bytes:
+        return items[:-1], last[1]
+    return items, None
+
+
+def without_flags(term: Any) -> Any:
+    """Return a map or a tuple without its flags. Any other term is returned as it is."""
+    if type(term) is tuple:
+        return split_flags(term)[0]
+    if flags_of_map(term) is not None:
+        return {key: item for key, item in term.items() if key is not UNSET}
+    return term

@@ -1,0 +1,259 @@
+"""A pydantic model keeps which fields were set, between Python nodes."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Literal
+from uuid import UUID, uuid4
+
+import pytest
+import sqlmodel
+from pydantic import BaseModel, Field, RootModel, create_model, field_validator, model_validator
+
+from barnacle_trio import Atom, ConversionError, etf, from_term, remote, to_term
+from barnacle_trio._conversion import registry
+from barnacle_trio._conversion.api import converter_for
+from barnacle_trio.etf import _speed
+from barnacle_trio.testing import open_client
+from tests.conversion.values import atom_map
+
+
+@pytest.fixture(params=["default", "pure"])
+def send(request, monkeypatch):
+    """A function that converts a value as a call does, with and without the compiled loops."""
+    monkeypatch.setattr(registry, "_cache", {})
+    if request.param == "pure":
+        monkeypatch.setattr(_speed, "record_dumper", lambda dump, *_: dump)
+        monkeypatch.setattr(_speed, "record_loader", lambda load, *_: load)
+
+    def send(value, annotation, received_as=None, style="elixir"):
+        term = converter_for(annotation, style, for_python=True).dump(value)
+        return from_term(etf.decode(etf.encode(term)), received_as or annotation, style=style)
+
+    return send
+
+
+class Address(BaseModel, frozen=True):
+    street: str | None = None
+    city: str | None = None
+    country: str = "NO"
+
+
+OSLO = Address(city="Oslo")
+STYLES = pytest.mark.parametrize("style", ["elixir", "gleam"])
+
+
+@STYLES
+@pytest.mark.parametrize(
+    "given", [{}, {"street": None}, {"country": "NO"}, {"street": "", "city": "", "country": ""}]
+)
+def test_set_fields_arrive(send, style, given):
+    assert send(Address(**given), Address, style=style).model_dump(exclude_unset=True) == given
+
+
+@STYLES
+def test_unset_fields_keep_their_values(send, style):
+    class Draft(BaseModel):
+        id: UUID = Field(default_factory=uuid4)
+        tags: list[str] = []
+
+    draft = Draft()
+    draft.tags.append("new")
+    received = send(draft, Draft, style=style)
+    assert (received.id, received.tags, received.model_fields_set) == (draft.id, ["new"], set())
+
+
+@dataclass
+class Parcel:
+    to: Address
+
+
+@STYLES
+@pytest.mark.parametrize(
+    ("annotation", "value", "find"),
+    [
+        (list[Address], [OSLO] * 20, lambda items: items[-1]),
+        (dict[str, tuple[Address | None, int]], {"a": (OSLO, 1)}, lambda items: items["a"][0]),
+        (set[Address], {OSLO}, set.pop),
+        (dict[Address, int], {OSLO: 1}, lambda counts: next(iter(counts))),
+        (Parcel, Parcel(OSLO), lambda parcel: parcel.to),
+        (RootModel[list[Address]], RootModel[list[Address]]([OSLO]), lambda model: model.root[0]),
+    ],
+    ids=["list", "dict", "set", "key", "dataclass", "root model"],
+)
+def test_model_within_another_value(send, style, annotation, value, find):
+    assert find(send(value, annotation, style=style)).model_fields_set == {"city"}
+
+
+class Tree(BaseModel):
+    kind: Literal["tree"] = "tree"
+    children: "list[Tree | Leaf]" = []
+
+
+class Leaf(BaseModel):
+    kind: Literal["leaf"] = "leaf"
+    size: int = 0
+
+
+@STYLES
+def test_recursive_union(send, style):
+    tree = send(Tree(children=[Tree(children=[Leaf(size=0)])]), Tree, style=style)
+    assert tree.model_dump(exclude_unset=True) == {"children": [{"children": [{"size": 0}]}]}
+
+
+def test_wide_model(send):
+    wide = create_model("Wide", **{f"field{number}": (int, 0) for number in range(300)})
+    assert send(wide(field1=0, field299=1), wide).model_fields_set == {"field1", "field299"}
+
+
+def test_model_that_lacks_an_attribute(send):
+    address = Address.model_construct(city="Oslo")
+    del vars(address)["street"]
+    assert send(address, Address).model_fields_set == {"city"}
+
+
+def test_extra_field_is_refused(send):
+    class Open(Address, extra="allow"):
+        pass
+
+    with pytest.raises(ConversionError, match='extra field "zip" would be lost'):
+        send(Open(zip=1), Open)
+
+
+def test_field_that_accepts_none_only_as_its_default(send):
+    class Note(BaseModel):
+        text: str = None
+
+    cleared = Note(text="a")
+    cleared.text = None
+    assert send(cleared, Note).model_fields_set == {"text"}
+    assert send(Note(), Note).model_fields_set == set()
+    assert from_term(atom_map(text=None), Note).model_fields_set == set()
+
+
+@pytest.mark.parametrize(
+    "names", [("country", "street", "city"), ("city",), ("zip", "city", "country"), ("street",)]
+)
+def test_receiver_has_other_fields(send, names):
+    other = create_model("Address", **dict.fromkeys(names, (str | None, None)))
+    assert send(OSLO, Address, other).model_fields_set == {"city"} & set(names)
+
+
+@pytest.mark.parametrize("annotation", [dict[str, Any], dict[str, str | None], Any], ids=str)
+def test_receiver_with_a_dict_gets_only_the_fields(send, annotation):
+    assert send(OSLO, Address, annotation) == OSLO.model_dump()
+
+
+def test_dict_may_have_the_reserved_key(send):
+    value = {Atom("__unset__"): b"data"}
+    assert send(value, dict[Atom, bytes]) == value
+
+
+@pytest.mark.parametrize("flags", [b"", b"\1" * 9, [1, 1, 1], None])
+def test_malformed_flags_are_ignored(flags):
+    term = to_term(OSLO, Address) | atom_map(__unset__=flags)
+    assert from_term(term, Address).model_fields_set == {"street", "city", "country"}
+
+
+@STYLES
+@pytest.mark.parametrize("default", [None, ""])
+def test_field_that_a_newer_validator_fills_in_is_set(send, style, default):
+    old = create_model("Post", title=str, slug=(str | None, default), tags=(list[str], []))
+
+    class Post(old):
+        @model_validator(mode="before")
+        @classmethod
+        def fill(cls, data):
+            data["slug"] = data["title"].lower()
+            return data
+
+    received = send(old(title="Hi"), old, Post, style)
+    assert received.model_dump(exclude_unset=True) == {"title": "Hi", "slug": "hi"}
+
+
+@STYLES
+def test_validator_that_rebuilds_inner_models(send, style):
+    class Customer(BaseModel):
+        addresses: list[Address]
+
+        @field_validator("addresses", mode="before")
+        @classmethod
+        def accept_any_model(cls, items):
+            return [item.model_dump() if isinstance(item, BaseModel) else item for item in items]
+
+    given = {"addresses": [{"city": "Oslo"}]}
+    received = send(Customer.model_validate(given), Customer, style=style)
+    assert received.model_dump(exclude_unset=True) == given
+
+
+@STYLES
+def test_constructor_may_assign_the_same_value_to_an_inner_model(send, style):
+    @dataclass
+    class Branch:
+        leaf: Leaf
+
+        def __post_init__(self):
+            self.leaf.size = abs(self.leaf.size)
+
+    branch = Branch(Leaf())
+    branch.leaf = Leaf()
+    assert send(branch, Branch, style=style).leaf.size == 0
+
+
+class Villain(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    name: str
+    age: int | None = None
+
+
+def test_stored_row_is_fully_set(send):
+    assert send(Villain(name="Ann"), Villain).model_fields_set == {"name"}
+
+    engine = sqlmodel.create_engine("sqlite://")
+    Villain.__table__.create(engine)
+    with sqlmodel.Session(engine) as session:
+        session.add(Villain(name="Ann"))
+        session.commit()
+        session.expunge_all()
+        received = send(session.get(Villain, 1), Villain)
+    engine.dispose()
+    assert received.model_dump(exclude_unset=True) == {"id": 1, "name": "Ann", "age": None}
+
+
+@remote
+def echo(address: Address) -> Address:
+    return address
+
+
+@remote(style="gleam")
+def echo_in_gleam(address: Address) -> Address:
+    return address
+
+
+@remote
+def repeat(address: Address) -> Iterator[Address]:
+    yield address
+
+
+@pytest.mark.parametrize(
+    "function",
+    [echo, echo_in_gleam, echo.implement(lambda addresses: addresses, batch=4)],
+    ids=["call", "gleam", "batch"],
+)
+def test_argument_and_result(function):
+    with open_client(function) as client:
+        assert client.run(function, address=OSLO).model_fields_set == {"city"}
+
+
+def test_stream_item():
+    with open_client(repeat) as client, client.stream(repeat, OSLO) as items:
+        assert [item.model_fields_set for item in items] == [{"city"}]
+
+
+def test_beam_gets_only_the_fields():
+    fields = atom_map(street=None, city=b"Oslo", country=b"NO")
+    record = (Atom("address"), Atom("none"))
+    with open_client(echo, echo_in_gleam) as client:
+        assert client.rpc("worker@127.0.0.1", "python", "echo", atom_map(city=b"Oslo")) == fields
+        result = client.rpc("worker@127.0.0.1", "python", "echo_in_gleam", record)
+    assert result == (*record, Atom("none"), b"NO")
+    assert to_term(OSLO, Address) == fields
