@@ -28,7 +28,7 @@ def convert_items(
     skipped.
     """
     if type(items) is list and len(items) >= MIN_COLUMN_LENGTH:
-        if hasattr(convert, "convert_list"):  # The compiled `dump` of a record.
+        if hasattr(convert, "convert_list"):  # The compiled `dump` or `load` of a record.
             return cast("list[Any]", convert.convert_list(items))
         cls = type(items[0])
         if cls in (unchanged, USUAL_INPUTS.get(convert)) and set(map(type, items)) == {cls}:

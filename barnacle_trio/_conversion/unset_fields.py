@@ -11,9 +11,11 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
+from enum import Enum
 from typing import Any, get_args
 
 from barnacle_trio.etf import Atom
+from .base import MISSING
 from .evaluation import is_type_alias
 from .hints import class_of
 from .pydantic_classes import is_equal, is_model, is_sqlmodel
@@ -32,8 +34,11 @@ class UnsetFields:
     key = UNSET  # For the compiled loops.
 
     def __init__(self, model: Any, *, may_change_fields: bool) -> None:
-        self.may_change_fields = may_change_fields
+        self._may_change_fields = may_change_fields
         self._is_table = is_sqlmodel(model) and hasattr(model, "__table__")
+        # An `__init__` may have other defaults. That of `BaseSettings` reads the environment.
+        fields = {} if model.__pydantic_custom_init__ else model.model_fields
+        self.defaults = {name: _plain_default(field) for name, field in fields.items()}
 
     def flags(self, instance: Any, names: Collection[str]) -> bytes | None:
         """Return the flags for the fields ``names``, or None if all of them are set."""
@@ -41,14 +46,28 @@ class UnsetFields:
         if self._is_table and sys.modules["sqlalchemy"].inspect(instance).has_identity:
             return None
         fields_set = instance.__pydantic_fields_set__
-        if fields_set.issuperset(names):
-            return None
-        return bytes([name not in fields_set for name in names])
+        flags = bytes([name not in fields_set for name in names])
+        return flags if 1 in flags else None
+
+    def omit_defaults(self, values: dict[str, Any], unset: Iterable[str]) -> dict[str, Any]:
+        """Remove the ``unset`` fields that have their default from the constructor's ``values``.
+
+        The model's validators then see them as the sender's did. Return the other unset fields,
+        for `restore`.
+        """
+        others = {}
+        for name in unset:
+            item, default = values[name], self.defaults.get(name, MISSING)
+            if type(item) is type(default) and item == default:
+                del values[name]
+            else:
+                others[name] = item
+        return others
 
     def restore(self, instance: Any, unset: Mapping[str, Any]) -> None:
         """Mark fields of a new instance as not set. ``unset`` has the values that were received."""
         names: Iterable[str] = unset
-        if self.may_change_fields:
+        if self._may_change_fields:
             if not hasattr(instance, "__pydantic_fields_set__"):  # From a wrap validator.
                 return
             # A field that the validator of a newer version has filled in stays set.
@@ -59,6 +78,13 @@ class UnsetFields:
                 if stored.get(name) is item or is_equal(item, stored.get(name), if_unknown=True)
             ]
         instance.__pydantic_fields_set__.difference_update(names)
+
+
+def _plain_default(field: Any) -> Any:
+    """Return a field's default if it can stand for any equal value of its type, or `MISSING`."""
+    if field.default_factory in (list, dict, set):
+        return field.default_factory()
+    return field.default if isinstance(field.default, int | float | str | Enum | None) else MISSING
 
 
 def keeping_inner_unset(

@@ -54,7 +54,7 @@ def test_set_fields_arrive(send, style, given):
 def test_unset_fields_keep_their_values(send, style):
     class Draft(BaseModel):
         id: UUID = Field(default_factory=uuid4)
-        tags: list[str] = []
+        tags: list[str] = Field(default_factory=list)
 
     draft = Draft()
     draft.tags.append("new")
@@ -168,6 +168,46 @@ def test_field_that_a_newer_validator_fills_in_is_set(send, style, default):
 
     received = send(old(title="Hi"), old, Post, style)
     assert received.model_dump(exclude_unset=True) == {"title": "Hi", "slug": "hi"}
+
+
+@STYLES
+def test_validators_see_which_fields_were_set(send, style):
+    class Lookup(BaseModel):
+        id: int | None = None
+        name: str = "anybody"
+
+        @model_validator(mode="after")
+        def require_one(self):
+            if len(self.model_fields_set) != 1:
+                raise ValueError("pass either id or name")
+            return self
+
+    assert send(Lookup(id=7), Lookup, style=style).model_fields_set == {"id"}
+
+
+def test_other_default_at_the_receiver_is_not_used(send):
+    class Swedish(Address):
+        country: str = "SE"
+
+    received = send(OSLO, Address, Swedish)
+    assert (received.country, received.model_fields_set) == ("NO", {"city"})
+
+
+def test_default_of_an_init_is_not_used(send):
+    class Swedish(Address):
+        def __init__(self, **data):
+            super().__init__(**{"country": "SE"} | data)
+
+    received = send(OSLO, Address, Swedish)
+    assert (received.country, received.model_fields_set) == ("NO", {"city"})
+
+
+def test_field_is_read_through_getattribute(send):
+    class Masked(Address):
+        def __getattribute__(self, name):
+            return "hidden" if name == "street" else super().__getattribute__(name)
+
+    assert send(Masked(street="Storgata"), Masked, Address).street == "hidden"
 
 
 @STYLES
