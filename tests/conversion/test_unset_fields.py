@@ -160,6 +160,8 @@ def test_field_that_a_newer_validator_fills_in_is_set(send, style, default):
     old = create_model("Post", title=str, slug=(str | None, default), tags=(list[str], []))
 
     class Post(old):
+        slug: str | None = None
+
         @model_validator(mode="before")
         @classmethod
         def fill(cls, data):
