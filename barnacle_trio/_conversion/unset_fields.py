@@ -11,16 +11,19 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
+from datetime import date
 from enum import Enum
+from functools import partial
 from typing import Any, get_args
 
 from barnacle_trio.etf import Atom
 from .base import MISSING
 from .evaluation import is_type_alias
-from .hints import class_of
+from .hints import class_of, is_typed_dict
 from .pydantic_classes import is_equal, is_model, is_sqlmodel
 
 UNSET = Atom("__unset__")
+_CONTAINERS = (list, dict, set, frozenset, tuple)
 
 
 class UnsetFields:
@@ -36,8 +39,7 @@ class UnsetFields:
     def __init__(self, model: Any, *, may_change_fields: bool) -> None:
         self._may_change_fields = may_change_fields
         self._is_table = is_sqlmodel(model) and hasattr(model, "__table__")
-        # An `__init__` may have other defaults. That of `BaseSettings` reads the environment.
-        fields = {} if model.__pydantic_custom_init__ else model.model_fields
+        fields = {} if _reads_raw_input(model) else model.model_fields
         self.defaults = {name: _plain_default(field) for name, field in fields.items()}
 
     def flags(self, instance: Any, names: Collection[str]) -> bytes | None:
@@ -80,35 +82,53 @@ class UnsetFields:
         instance.__pydantic_fields_set__.difference_update(names)
 
 
+def _reads_raw_input(model: Any) -> bool:
+    """Return whether user code sees the constructor's input, so that it must have every field.
+
+    An `__init__` may have other defaults, and that of `BaseSettings` reads the environment. A
+    validator may recognize the format of its input by the keys.
+    """
+    validators = model.__pydantic_decorators__.model_validators.values()
+    return model.__pydantic_custom_init__ or any(v.info.mode != "after" for v in validators)
+
+
 def _plain_default(field: Any) -> Any:
     """Return a field's default if it can stand for any equal value of its type, or `MISSING`."""
-    if field.default_factory in (list, dict, set):
+    if field.default_factory in _CONTAINERS:
         return field.default_factory()
-    return field.default if isinstance(field.default, int | float | str | Enum | None) else MISSING
+
+    default = field.default
+    is_empty = type(default) in _CONTAINERS and not default
+    is_scalar = (
+        isinstance(default, int | float | str | bytes | Enum | None) or type(default) is date
+    )
+    return default if is_empty or is_scalar else MISSING
 
 
 def keeping_inner_unset(
-    model: Any, create: Callable[[dict[str, Any]], Any]
+    cls: Any, annotations: Mapping[str, Any], create: Callable[[dict[str, Any]], Any]
 ) -> Callable[[dict[str, Any]], Any]:
-    """Wrap the constructor of a model whose validators may rebuild the models within it.
+    """Wrap the constructor of a pydantic class whose validators may rebuild the models within it.
 
     For example, a validator that calls ``model_dump()`` on an inner model sets all of its fields.
     """
-    fields = model.model_fields
-    names = [name for name, field in fields.items() if _may_hold_models(field.annotation)]
+    names = [name for name, annotation in annotations.items() if _may_hold_models(annotation)]
 
     def create_and_restore(values: dict[str, Any]) -> Any:
         received = list(map(values.get, names))  # A validator may modify the dict.
         instance = create(values)
-        if type(instance) is model:
-            _copy_unset(received, list(map(vars(instance).get, names)))
+        if type(instance) is cls:
+            # For a model, `getattr` would warn about a deprecated field.
+            read = vars(instance).get if is_model(cls) else partial(getattr, instance)
+            _copy_unset(received, list(map(read, names)))
         return instance
 
     return create_and_restore if names else create
 
 
 def _may_hold_models(annotation: Any) -> bool:
-    if is_model(annotation) or is_type_alias(class_of(annotation)):
+    cls = class_of(annotation)
+    if is_model(annotation) or is_type_alias(cls) or is_typed_dict(cls):
         return True
     return any(map(_may_hold_models, get_args(annotation)))
 

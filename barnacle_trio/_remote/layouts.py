@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
@@ -89,13 +90,26 @@ def find_replaced_field(
 def _match_records(
     our_layouts: Sequence[Layout], ours: Records, their_layouts: Sequence[Layout], theirs: Records
 ) -> list[tuple[int, int]]:
-    """Pair the two versions of each record. Only among several does the name of the class count."""
+    """Pair the two versions of each record: by the name of the class, or else by their order."""
     # A large declaration leaves out its last layouts.
-    our_names = {our_layouts[i].name: i for i in ours if i < len(our_layouts)}
-    their_names = {their_layouts[i].name: i for i in theirs if i < len(their_layouts)}
-    if len(ours) == len(theirs) == 1:
-        return list(zip(our_names.values(), their_names.values(), strict=False))
-    return [(index, their_names[name]) for name, index in our_names.items() if name in their_names]
+    our_known = [index for index in ours if index < len(our_layouts)]
+    their_known = [index for index in theirs if index < len(their_layouts)]
+    candidates: defaultdict[str, deque[int]] = defaultdict(deque)
+    for index in their_known:
+        candidates[their_layouts[index].name].append(index)
+
+    pairs: dict[int, int] = {}
+    for index in our_known:
+        if namesakes := candidates[our_layouts[index].name]:
+            pairs[index] = namesakes.popleft()
+
+    # If each side has equally many others, their classes were probably renamed.
+    paired = set(pairs.values())
+    our_others = [index for index in our_known if index not in pairs]
+    their_others = [index for index in their_known if index not in paired]
+    if len(ours) == len(theirs) and len(our_others) == len(their_others):
+        pairs.update(zip(our_others, their_others, strict=True))
+    return list(pairs.items())
 
 
 def _replaced_names(one: Layout, other: Layout) -> tuple[str, str] | None:

@@ -3,7 +3,9 @@
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
+import attrs
 import pydantic
+import pytest
 from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt
 from typing_extensions import TypedDict
 
@@ -48,10 +50,13 @@ def test_registered_conversion_is_checked_within_a_model():
     assert "greater than 0" in load_error(atom_map(cents=0), Price)
 
 
-def test_field_as_the_default_in_a_plain_dataclass_is_checked():
-    @dataclass
-    class Page:
+@pytest.mark.parametrize("kind", [dataclass, attrs.define, NamedTuple])
+def test_field_as_the_default_in_a_plain_record_is_checked(kind):
+    class Page(NamedTuple if kind is NamedTuple else object):
         size: int = Field(le=100)
+
+    if kind is not NamedTuple:
+        Page = kind(Page)
 
     assert_arrives(Page(100), Page)
     assert "less than or equal to 100" in dump_error(Page(101), Page)

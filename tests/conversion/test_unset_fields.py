@@ -2,12 +2,22 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 import sqlmodel
-from pydantic import BaseModel, Field, RootModel, create_model, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    RootModel,
+    create_model,
+    field_validator,
+    model_validator,
+)
+from typing_extensions import TypedDict
 
 from barnacle_trio import Atom, ConversionError, etf, from_term, remote, to_term
 from barnacle_trio._conversion import registry
@@ -299,3 +309,69 @@ def test_beam_gets_only_the_fields():
         result = client.rpc("worker@127.0.0.1", "python", "echo_in_gleam", record)
     assert result == (*record, Atom("none"), b"NO")
     assert to_term(OSLO, Address) == fields
+
+
+@pytest.mark.parametrize("mode", ["before", "wrap"])
+def test_validator_for_raw_input_gets_every_field(send, mode):
+    def flatten(data, handler=lambda data: data):
+        return handler(data if "email" in data else data["user"])
+
+    class User(BaseModel):
+        name: str
+        email: str | None = None
+
+        if mode == "before":
+            _flatten = model_validator(mode="before")(lambda data: flatten(data))
+        else:
+            _flatten = model_validator(mode="wrap")(lambda data, handler: flatten(data, handler))
+
+    received = send(User.model_validate({"user": {"name": "a"}}), User)
+    assert received.model_dump(exclude_unset=True) == {"name": "a"}
+
+
+def test_constructor_sees_an_empty_default_as_unset(send):
+    class Patch(BaseModel):
+        name: str = ""
+        tags: list[str] = []
+
+        @model_validator(mode="after")
+        def check_one_change(self):
+            assert len(self.model_fields_set) == 1
+            return self
+
+    assert send(Patch(name="a"), Patch).model_fields_set == {"name"}
+
+
+Rebuilt = Annotated[Address, AfterValidator(lambda address: Address(**address.model_dump()))]
+
+
+def test_model_that_a_root_model_rebuilds(send):
+    cls = RootModel[Rebuilt]
+    assert send(cls.model_construct(OSLO), cls).root.model_fields_set == {"city"}
+
+
+def test_model_that_a_pydantic_dataclass_rebuilds(send):
+    @pydantic.dataclasses.dataclass(slots=True)
+    class Order:
+        address: Rebuilt
+
+    order = Order(OSLO)
+    order.address = OSLO
+    assert send(order, Order).address.model_fields_set == {"city"}
+
+
+def test_model_that_is_rebuilt_within_a_typed_dict(send):
+    class Delivery(TypedDict):
+        address: Rebuilt
+
+    class Order(BaseModel):
+        delivery: Delivery
+
+    received = send(Order.model_construct(delivery={"address": OSLO}), Order)
+    assert received.delivery["address"].model_fields_set == {"city"}
+
+
+def test_gleam_record_under_any_has_no_flags(send):
+    assert send(OSLO, Address, Any, "gleam") == from_term(
+        to_term(OSLO, Address, style="gleam"), Any, style="gleam"
+    )

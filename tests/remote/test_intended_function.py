@@ -224,6 +224,40 @@ async def test_changes_in_different_records_are_no_rename(autojump_clock, load):
         assert await caller.run(old.f, old.Circle("circle")) == "shop"
 
 
+async def test_renamed_field_in_a_renamed_member_of_a_union(autojump_clock, load):
+    def payments(name, field):
+        card = f"@dataclass\nclass {name}:\n    kind: Literal['card']\n    {field}: int = 0"
+        classes = f"{card}\n@dataclass\nclass Cash:\n    kind: Literal['cash']"
+        return load("shop", f"(x: {name} | Cash) -> str", classes=classes)
+
+    old, new = payments("Card", "cents"), payments("CardPayment", "amount")
+    async with open_versions(new.f) as (caller, _, _):
+        with pytest.raises(RemoteError, match=r"Card\.cents"):
+            await caller.run(old.f, old.Card("card", 500))
+    assert not new.ran
+
+
+async def test_renamed_field_in_records_that_share_a_name(autojump_clock, load):
+    def boxes(field):
+        first = f"@dataclass\nclass Box:\n    {field}: int = 0\nFirst = Box"
+        classes = f"{first}\n@dataclass\nclass Box:\n    label: str = ''"
+        return load("shop", "(x: tuple[First, Box]) -> str", classes=classes)
+
+    old, new = boxes("cents"), boxes("amount")
+    async with open_versions(new.f) as (caller, _, _):
+        with pytest.raises(RemoteError, match=r"Box\.cents"):
+            await caller.run(old.f, (old.First(500), old.Box()))
+    assert not new.ran
+
+
+async def test_renamed_parameter_does_not_end_up_in_kwargs(autojump_clock, load):
+    old, new = (load("shop", f"(*, {name}=0, **options) -> str") for name in ("cents", "euros"))
+    async with open_versions(new.f) as (caller, _, _):
+        assert await caller.run(old.f, colour="red") == "shop"
+        with pytest.raises(RemoteError, match="no parameter for the argument 'cents'"):
+            await caller.run(old.f, cents=500)
+
+
 async def test_renamed_field_of_an_omitted_argument_does_not_matter(autojump_clock, load):
     old, new = (load("shop", "(x: User = None)", classes=user(f)) for f in ("phone", "mobile"))
     async with open_versions(new.f) as (caller, _, _):
