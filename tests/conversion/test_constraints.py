@@ -456,7 +456,7 @@ def test_function_with_an_uncheckable_constraint_is_not_served(annotation):
         (Annotated[int | str, Gt(0)], b"a", "a type that it fits"),
         (Annotated[Any, Gt(0)], b"a", "a type that it fits"),
         (Annotated[list[str], BeforeValidator(str.split)], [b"a"], "already has this type"),
-        (Annotated[int, AfterValidator(lambda _, info: info.data["a"])], 1, "in a pydantic model"),
+        (Annotated[int, AfterValidator(lambda _, info: info.data["a"])], 1, "field of a model"),
     ],
     ids=["union", "untyped", "parser", "info"],
 )
