@@ -446,6 +446,10 @@ def test_pydantic_types_that_stand_for_built_in_types():
 
     event = Event(at="2026-01-02T03:04:05Z", day="2000-01-02", details={"a": [1, None]})
     assert round_trip(event, Event) == event
+
+
+def test_email_address_stands_for_str():
+    pytest.importorskip("email_validator")
     assert_arrives("ann@example.com", pydantic.EmailStr)
 
 

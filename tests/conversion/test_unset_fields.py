@@ -7,7 +7,6 @@ from uuid import UUID, uuid4
 
 import pydantic
 import pytest
-import sqlmodel
 from pydantic import (
     AfterValidator,
     BaseModel,
@@ -251,13 +250,17 @@ def test_constructor_may_assign_the_same_value_to_an_inner_model(send, style):
     assert send(branch, Branch, style=style).leaf.size == 0
 
 
-class Villain(sqlmodel.SQLModel, table=True):
-    id: int | None = sqlmodel.Field(default=None, primary_key=True)
-    name: str
-    age: int | None = None
-
-
 def test_stored_row_is_fully_set(send):
+    sqlmodel = pytest.importorskip("sqlmodel")
+
+    class Base(sqlmodel.SQLModel, registry=pytest.importorskip("sqlalchemy.orm").registry()):
+        pass
+
+    class Villain(Base, table=True):
+        id: int | None = sqlmodel.Field(default=None, primary_key=True)
+        name: str
+        age: int | None = None
+
     assert send(Villain(name="Ann"), Villain).model_fields_set == {"name"}
 
     engine = sqlmodel.create_engine("sqlite://")
