@@ -1,6 +1,5 @@
 """Tests of `Barnacle.drain`: the order of its steps, its timeouts and its events."""
 
-import logging
 import math
 
 import pytest
@@ -82,11 +81,10 @@ async def test_drain_accepts_a_closed_transport(autojump_clock, caplog):
         async def _drain(self, _grace):
             raise trio.ClosedResourceError
 
-    caplog.set_level(logging.DEBUG, "barnacle_trio")
     async with open_world(transport=Closed()) as world:
         await world.barnacle.drain()
-    [record] = (record for record in caplog.records if "already closed" in record.message)
-    assert record.levelname == "DEBUG"
+        assert world.barnacle.status().state == "closed"
+    assert caplog.messages == []
 
 
 async def test_no_dials_or_pause_during_drain(autojump_clock):

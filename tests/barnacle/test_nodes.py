@@ -1,6 +1,5 @@
 """Tests of which nodes a barnacle reports, and which it disconnects."""
 
-import logging
 from functools import partial
 
 import pytest
@@ -107,9 +106,9 @@ async def test_refresh_updates_conditions_that_depend_on_time(autojump_clock):
         world.transport.lose(A, "left", gone=True)
         world.transport.peer(A).on_connect = HANG
         await trio.sleep(200)
+        assert world.barnacle.status().peers[A].condition == "left"
         await world.barnacle.pause()
         await trio.sleep(200)
-        assert world.barnacle.status().peers[A].condition == "left"
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.barnacle.refresh)
             await trio.sleep(1)
@@ -214,13 +213,17 @@ async def test_transport_with_subscribe_is_listed_once_per_round(autojump_clock)
 
 
 async def test_failed_listing_between_rounds_is_harmless(autojump_clock, caplog):
-    caplog.set_level(logging.DEBUG, "barnacle_trio")
     transport = FakeTransport(reachable=[A], abilities=())
     async with open_connected(A, transport=transport) as world:
         transport.on_list = OSError("busy")
         await trio.sleep(1.5)
         assert world.barnacle.nodes.value == {A}
-    assert [record.levelname for record in caplog.records if "busy" in record.message] == ["DEBUG"]
+
+        transport.on_list = None
+        transport.lose(A, "left", gone=True)
+        await trio.sleep(1)
+        assert world.barnacle.nodes.value == set()
+    assert "busy" not in caplog.text
 
 
 async def test_stale_listing_is_ignored(autojump_clock):

@@ -59,14 +59,17 @@ async def test_service_that_starts_too_slowly_is_logged(autojump_clock, caplog):
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-async def test_return_without_started_is_a_crash_unless_wrapped(is_wrapped, autojump_clock, caplog):
-    class Forgetful(ScriptedStrategy):
+async def test_service_may_return_before_it_has_started(is_wrapped, autojump_clock, caplog):
+    class NothingToWatch(ScriptedStrategy):
         async def serve(self, local, *, changed, task_status):
-            await trio.lowlevel.checkpoint()
+            starts.append(trio.current_time())
 
-    strategy = merge(Forgetful([A])) if is_wrapped else Forgetful([A])
+    starts = []
+    strategy = merge(NothingToWatch([A])) if is_wrapped else NothingToWatch([A])
     async with open_connected(A, strategy=strategy):
-        assert ("without calling task_status.started()" in caplog.text) != is_wrapped
+        await trio.sleep(60)
+    assert starts == [0]
+    assert caplog.messages == []
 
 
 async def test_started_takes_its_value_by_keyword(autojump_clock, caplog):

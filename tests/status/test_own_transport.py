@@ -121,7 +121,7 @@ async def test_preempted_connect_is_no_mistake(autojump_clock, pool, caplog):
     assert not warnings(caplog, "connect()")
 
 
-async def test_peer_may_be_listed_while_its_preempted_connect_ends(autojump_clock, pool, caplog):
+async def test_loss_after_a_preempted_connect_is_no_mistake(autojump_clock, pool, caplog):
     async def connect(name):
         if name == A:
             await pool.connect(name)
