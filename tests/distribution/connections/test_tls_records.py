@@ -95,6 +95,19 @@ ENDINGS = {
 }
 
 
+MARKER_SIZE = 5000
+"""Identifies the record of a message among those that the node sends by itself, such as probes."""
+
+
+def split_at_marker(data):
+    """Return the bytes before the first record that is larger than the marker, and that record."""
+    start = 0
+    while (length := int.from_bytes(data[start + 3 : start + 5])) < MARKER_SIZE:
+        assert length, "there is no such record"
+        start += 5 + length
+    return data[:start], data[start : start + 5 + length]
+
+
 @pytest.mark.parametrize("ending", ENDINGS)
 async def test_valid_records_are_delivered_until_the_connection_ends(tls, monkeypatch, ending):
     def hold_back(_fd, data):
@@ -106,17 +119,14 @@ async def test_valid_records_are_delivered_until_the_connection_ends(tls, monkey
         write_nowait = records.write_nowait
         held = []
         monkeypatch.setattr(records, "write_nowait", lambda data=b"": write_nowait(data, hold_back))
-        writes = []
-        for message in ("first", "second"):
-            await sender.send(box.pid, Atom(message))
+        for message in (Atom("first"), bytes(MARKER_SIZE)):
+            await sender.send(box.pid, message)
             await writer_of(sender).flush()
-            writes.append(b"".join(held))
-            held.clear()
 
-        first, second = writes
+        intact, second = split_at_marker(b"".join(held))
         if ending == "close alert":
-            first += second  # The alert is numbered after both.
-        await records.stream.send_all(first + ENDINGS[ending](records, second))
+            intact = b"".join(held)  # The alert is numbered after all records.
+        await records.stream.send_all(intact + ENDINGS[ending](records, second))
         if ending == "truncation":
             await records.stream.send_eof()
 
