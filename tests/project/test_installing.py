@@ -13,7 +13,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+import barnacle_trio
 from tests.blocking.programs import require_modules
+from tests.support.pages import FENCE, PAGES
 from tests.support.platforms import needs_posix
 from tests.support.process import ROOT, run_program
 
@@ -36,6 +38,23 @@ def test_reinstalling_leaves_a_loaded_module_intact_with_a_fake_compiler(tmp_pat
     with installed.open() as loaded:
         hook.initialize("editable", {})
         assert (loaded.read(), installed.read_text()) == ("old", "new")
+
+
+def test_page_of_the_package_links_to_the_repository():
+    require_modules("hatchling")
+    from hatchling.builders.wheel import WheelBuilder
+
+    repository = "https://example.org/owner/barnacle-trio"
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    config["project"]["urls"] = {"Repository": repository}
+    page = WheelBuilder(str(ROOT), config=config).metadata.core.readme
+
+    tag = f"v{barnacle_trio.__version__}"
+    assert f"]({repository}/blob/{tag}/docs/tutorial.md)" in page
+    assert f' src="{repository}/raw/{tag}/docs/pictures/' in page
+    targets = re.findall(r'(?:\]\(| src="| srcset=")([^)"]+)', FENCE.sub("", page))
+    assert [target for target in targets if not target.startswith(("https://", "#"))] == []
+    assert FENCE.findall(page) == FENCE.findall(PAGES["README.md"])
 
 
 def test_constraints_pin_the_dependencies_and_the_build():
