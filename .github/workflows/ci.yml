@@ -35,11 +35,11 @@ jobs:
           - python: "3.11"
             resolution: lowest-direct
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # Some tests read the released versions from the history.
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
       - name: Install Erlang and uv
@@ -75,11 +75,11 @@ jobs:
     env:
       SCRIPTS: ${{ matrix.scripts }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
       - name: Install Erlang, and add loopback addresses
@@ -112,11 +112,11 @@ jobs:
           apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git python3
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           git config --system --add safe.directory "$GITHUB_WORKSPACE/.git"
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

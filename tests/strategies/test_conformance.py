@@ -133,8 +133,8 @@ STRATEGIES = {
 
 
 def test_all_strategies_are_covered():
-    """Fail if a new strategy is missing from this file."""
-    assert {name.partition("-")[0] for name in STRATEGIES} | {"ASK"} == set(strategies.__all__)
+    covered = {name.partition("-")[0] for name in STRATEGIES} | {"ASK"}
+    assert covered == set(strategies.__all__), "add each new strategy to STRATEGIES"
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
@@ -146,7 +146,8 @@ async def test_strategy_contract(name, tmp_path, epmd_port, request, steady_cloc
         lab = Lab(tmp_path)
         await lab.start(stack, needed, epmd_port, request)
         strategy = make(lab)
-        assert "object at 0x" not in repr(strategy), "the repr must be suitable for logs"
+        assert " at 0x" not in repr(strategy), "give it a label for logs, with FunctionStrategy"
+        assert hasattr(strategy, "factory"), "decorate the function that makes it with @picklable"
         assert "\n" not in repr(strategy)
         await check_answers(strategy)
         lab.interval = 0.05  # This keeps the many cancellation runs fast.
@@ -195,6 +196,7 @@ async def check_cancelled_anywhere(strategy):
     async def check():
         gc.collect()  # A leaked resource would warn here, and warnings are errors.
         # An abandoned thread closes its files a moment later. Some may be included in `before`.
+        # A test's own server would count too, so it has to run in another process.
         await until(lambda: _open_files() <= before)
         assert trio.lowlevel.current_statistics().tasks_living == tasks
 
