@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from barnacle_trio import ConfigurationError, kubernetes
+from barnacle_trio.strategies._kubernetes import access as access_module
 from barnacle_trio.strategies._kubernetes import files
 from barnacle_trio.strategies._kubernetes.access import in_pod, read_service_account
 from tests.support import kube_config
@@ -83,6 +84,25 @@ async def test_missing_service_account_file(account, name):
         os.mkfifo(path)
         message = await refused(read_service_account(account, ENVIRON))
         assert "it is not a regular file" in message
+
+
+@pytest.mark.parametrize("namespace", [None, "default"])
+async def test_unmounted_service_account_names_the_cause(tmp_path, monkeypatch, namespace):
+    folder = tmp_path / "serviceaccount"
+    monkeypatch.setattr(access_module, "SERVICE_ACCOUNT", str(folder))
+    message = await refused(read_service_account(folder, ENVIRON, namespace))
+    assert f"{folder / 'token'}: No such file" in message
+    assert "set `automountServiceAccountToken: true` in the pod's spec" in message
+    assert "namespace=" not in message
+
+
+async def test_automount_is_not_blamed_for_other_errors(account, tmp_path, monkeypatch):
+    monkeypatch.setattr(access_module, "SERVICE_ACCOUNT", str(account))
+    message = await refused(read_service_account(tmp_path / "misspelt", ENVIRON))
+    assert message == f"{tmp_path / 'misspelt' / 'token'}: No such file or directory"
+    (account / "token").write_text("")
+    message = await refused(read_service_account(account, ENVIRON))
+    assert message == f"{account / 'token'} contains no token"
 
 
 async def test_pod_prefers_service_account(kube, account, tmp_path, monkeypatch):
