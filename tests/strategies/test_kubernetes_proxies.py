@@ -1,6 +1,7 @@
 """Tests for reaching an API server through a proxy from the kubeconfig or the environment."""
 
 import errno
+import logging
 import socket
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -9,10 +10,13 @@ import pytest
 import trio
 
 from barnacle_trio._platform.advice import describe_errno
+from barnacle_trio._util.sockets import close_on_fork
 from barnacle_trio.strategies._kubernetes import http
+from barnacle_trio.strategies._kubernetes.access import read_kubeconfig
 from barnacle_trio.strategies._kubernetes.proxy import proxy_from_environment, read_proxy
-from tests.support.kube_config import AUTHORITY, SECRET, data, refused
-from tests.support.kube_fake import open_fake_kube, populate, strategy_of
+from tests.support.checkpoints import cancel_at_every_checkpoint
+from tests.support.kube_config import ADMIN_TOKEN, AUTHORITY, SECRET, data, refused
+from tests.support.kube_fake import PODS, open_fake_kube, populate, strategy_of, write_kubeconfig
 from tests.support.ports import free_port
 from tests.support.strategies import LOCAL, serving
 
@@ -28,12 +32,13 @@ class FakeProxy:
     def __init__(self, scheme, with_login):
         self._scheme = scheme
         self._with_login = with_login
+        self._tls = AUTHORITY.context("127.0.0.1") if scheme == "https" else None
         self.targets = []
 
     async def serve(self, stream):
         """Open a tunnel, and relay bytes in both directions until one side closes."""
-        if self._scheme == "https":
-            stream = trio.SSLStream(stream, AUTHORITY.context("127.0.0.1"), server_side=True)
+        if self._tls is not None:
+            stream = trio.SSLStream(stream, self._tls, server_side=True)
         try:
             async with stream:
                 await (self._socks if self._scheme == "socks5" else self._http)(stream)
@@ -48,7 +53,7 @@ class FakeProxy:
     async def _http(self, stream):
         head = b""
         while b"\r\n\r\n" not in head:
-            head += await stream.receive_some()
+            head += await _receive(stream)
         first, *lines = head.decode().split("\r\n")
         method, target, _ = first.split()
         assert method == "CONNECT"
@@ -59,18 +64,25 @@ class FakeProxy:
 
     async def _socks(self, stream):
         """Perform the SOCKS handshake. Its messages are short enough to arrive in one read each."""
-        version, _, *methods = await stream.receive_some()
+        version, _, *methods = await _receive(stream)
         method = 2 if self._with_login else 0
         assert (version, method in methods) == (5, True)
         await stream.send_all(bytes([5, method]))
         if self._with_login:
             user, password = (bytes([len(field)]) + field.encode() for field in LOGIN)
-            assert await stream.receive_some() == b"\x01" + user + password
+            assert await _receive(stream) == b"\x01" + user + password
             await stream.send_all(b"\x01\x00")
-        _, _, _, kind, *host, high, low = await stream.receive_some()
+        _, _, _, kind, *host, high, low = await _receive(stream)
         name = bytes(host[1:]).decode() if kind == 3 else ".".join(map(str, host))
         self.targets.append(f"{name}:{256 * high + low}")
         await stream.send_all(b"\x05\x00\x00\x03\x04here\x00\x07")
+
+
+async def _receive(stream):
+    received = await stream.receive_some()
+    if not received:
+        raise trio.BrokenResourceError("the client left during the handshake")
+    return received
 
 
 async def _relay(one, other, nursery):
@@ -118,11 +130,28 @@ def make_strategy(kube, tmp_path):
     return make_strategy
 
 
+@pytest.fixture
+def client_sockets(monkeypatch):
+    """Record the strategy's sockets. The references keep the garbage collector from closing any."""
+    sockets = []
+
+    def record(sock):
+        sockets.append(sock)
+        return close_on_fork(sock)
+
+    monkeypatch.setattr(http, "close_on_fork", record)
+    return sockets
+
+
+def with_password(proxy):
+    return proxy.url.replace("//", f"//{':'.join(LOGIN)}@")
+
+
 @pytest.mark.parametrize("with_login", [False, True])
 @pytest.mark.parametrize("scheme", ["http", "https", "socks5"])
 async def test_kubeconfig_proxy(kube, make_strategy, scheme, with_login):
     async with open_proxy(scheme, with_login=with_login) as proxy:
-        url = proxy.url.replace("//", f"//{':'.join(LOGIN)}@") if with_login else proxy.url
+        url = with_password(proxy) if with_login else proxy.url
         async with serving(make_strategy(url)) as served:
             await served.names("my_app@10.0.0.7")
             populate(kube, "10.0.0.8", "10.0.0.9")
@@ -130,6 +159,47 @@ async def test_kubeconfig_proxy(kube, make_strategy, scheme, with_login):
         assert await make_strategy(url, host="127.0.0.1")(LOCAL)
         # The proxy resolves the name.
         assert proxy.targets == [f"{host}:{kube.port}" for host in ("k8s.invalid", "127.0.0.1")]
+
+
+@pytest.mark.parametrize("scheme", [None, "http", "https", "socks5"])
+async def test_cancellation_closes_the_socket(kube, tmp_path, client_sockets, scheme):
+    async def check():
+        assert all(sock.fileno() == -1 for sock in client_sockets)
+
+    async with open_proxy(scheme or "http", with_login=True) as proxy:
+        url = with_password(proxy) if scheme else None
+        access = await read_kubeconfig([write_kubeconfig(kube, tmp_path, **{"proxy-url": url})])
+
+        async def list_pods():
+            async with http.HttpClient(access) as client:
+                await client.get(PODS, {"limit": "1"}, limit=10_000)
+
+        await cancel_at_every_checkpoint(list_pods, check)
+    assert len(client_sockets) > 1
+
+
+@pytest.mark.parametrize("scheme", ["http", "https", "socks5"])
+async def test_proxied_watch_has_keepalive(make_strategy, client_sockets, scheme):
+    async with open_proxy(scheme) as proxy, serving(make_strategy(proxy.url)) as served:
+        await served.names("my_app@10.0.0.7")
+        [sock] = client_sockets
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https", "socks5"])
+async def test_requests_log_no_secret_and_no_info(make_strategy, caplog, scheme):
+    caplog.set_level(logging.DEBUG)
+    async with open_proxy(scheme, with_login=True) as proxy:
+        assert await make_strategy(with_password(proxy))(LOCAL)
+
+    for secret in (ADMIN_TOKEN, SECRET, data(":".join(LOGIN))):
+        assert secret not in caplog.text
+    assert [record for record in caplog.records if record.levelno > logging.DEBUG] == []
+
+
+async def test_socks_proxy_may_ignore_the_password(make_strategy):
+    async with open_proxy("socks5", with_login=False) as proxy:
+        assert await make_strategy(with_password(proxy))(LOCAL) == {"my_app@10.0.0.7"}
 
 
 ANSWERS = {
@@ -154,13 +224,14 @@ ANSWERS = {
 
 
 @pytest.mark.parametrize("name", ANSWERS)
-async def test_tunnel_failure(kube, make_strategy, name):
+async def test_tunnel_failure(kube, make_strategy, client_sockets, name):
     scheme, answer, reason = ANSWERS[name]
     async with open_proxy(scheme, answer=answer) as proxy:
-        message = await refused(make_strategy(proxy.url.replace("//", f"//me:{SECRET}@"))(LOCAL))
+        message = await refused(make_strategy(with_password(proxy))(LOCAL))
     assert f"(via the proxy {proxy.url}) cannot be reached: " in message
     assert reason in message
     assert kube.requests == []
+    assert [sock.fileno() for sock in client_sockets] == [-1]
 
 
 async def test_missing_or_silent_proxy(make_strategy, monkeypatch):
