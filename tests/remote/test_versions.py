@@ -9,10 +9,10 @@ from types import FunctionType
 import pytest
 import trio
 
-from barnacle_trio import Atom, ConversionError, RemoteError, remote
+from barnacle_trio import Atom, ConfigurationError, ConversionError, RemoteError, remote
 from barnacle_trio._remote.declaration import MAX_DECLARATION_BYTES, read_declaration
 from barnacle_trio.etf import decode, encode
-from barnacle_trio.testing import MemoryNetwork
+from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.remote.shop import CALLER, read
 
 
@@ -233,13 +233,24 @@ def test_declaration_hides_defaults():
     assert b"hunter2" not in declaration.term
 
 
+MANY_PARAMETERS = ", ".join(f"p{number}: int = 0" for number in range(500))
+
+
 async def test_huge_declaration_is_not_sent(autojump_clock, caplog):
-    function = version(f"({', '.join(f'p{number}: int = 0' for number in range(500))})")
+    function = version(f"(*, {MANY_PARAMETERS})")
     assert function._definition.declaration.term is None
     async with open_versions(function) as (caller, _, _):
-        assert "('p0', 7)" in await caller.run(function, 7)
-    (message,) = caplog.messages
-    assert "too many parameters (500)" in message
+        assert "('p0', 7)" in await caller.run(function, p0=7)
+    assert caplog.messages == []
+
+
+async def test_huge_declaration_with_positional_parameters_is_refused(autojump_clock):
+    function = version(f"({MANY_PARAMETERS})")
+    async with open_memory_nodes("worker@host") as [node]:
+        with pytest.raises(ConfigurationError, match=r"too many parameters \(500\).*keyword-only"):
+            await node.serve(function)
+        with pytest.raises(ConfigurationError, match="too many parameters"):
+            await node.run(function, 7)
 
 
 def test_declarations_of_peers_are_bounded_and_escaped():
