@@ -1,0 +1,102 @@
+"""The programs of the rolling upgrade. They use only what the manual of every release shows.
+
+Usage: ``python replica.py replica NAME FOLDER``, or ``python replica.py client NAME FOLDER``.
+Both append what they do to ``FOLDER/journal``, and end cleanly on SIGTERM.
+"""
+
+import itertools
+import signal
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import trio
+
+from barnacle_trio import (
+    Atom,
+    local_epmd,
+    open_barnacle,
+    open_client_node,
+    open_node,
+    remember,
+    remote,
+)
+
+ROLE, NAME = sys.argv[1:3]
+FOLDER = Path(sys.argv[3])
+CALLING_TASKS = 4
+
+
+def note(*words):
+    with (FOLDER / "journal").open("a") as journal:
+        journal.write(" ".join(words) + "\n")
+
+
+@contextmanager
+def owning(resource):
+    note("takes", resource, NAME)
+    try:
+        yield
+    finally:
+        note("frees", resource, NAME)
+
+
+@remote(name="work", max_concurrent=2)
+async def work(call: str) -> str:
+    note("ran", call, NAME)
+    await trio.sleep(0.05)
+    return call
+
+
+async def keep_locking(node):
+    while True:
+        async with node.lock(Atom("ledger")):
+            with owning("lock"):
+                await trio.sleep(0.02)
+        await trio.sleep(0.1)
+
+
+async def be_the_singleton():
+    with owning("singleton"):
+        await trio.sleep_forever()
+
+
+async def replica(signals):
+    strategy = remember(local_epmd(), FOLDER / f"{NAME}.json")
+    async with (
+        open_node(f"{NAME}@127.0.0.1", member=True) as node,
+        open_barnacle(strategy, node) as barnacle,
+        trio.open_nursery() as servers,
+    ):
+        await servers.start(node.serve, work)
+        servers.start_soon(node.run_singleton, Atom("leader"), be_the_singleton)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(keep_locking, node)
+            await anext(signals)
+            tasks.cancel_scope.cancel()
+        await barnacle.drain(grace=30)
+        servers.cancel_scope.cancel()
+
+
+async def client(signals):
+    numbers = itertools.count()
+    stopping = trio.Event()
+
+    async def keep_calling():
+        while not stopping.is_set():
+            call = f"{NAME}-{next(numbers)}"
+            note("answered", await node.run(work, call), NAME)
+
+    async with open_client_node(local_epmd()) as node, trio.open_nursery() as nursery:
+        for _ in range(CALLING_TASKS):
+            nursery.start_soon(keep_calling)
+        await anext(signals)
+        stopping.set()
+
+
+async def main():
+    with trio.open_signal_receiver(signal.SIGTERM) as signals:
+        await {"replica": replica, "client": client}[ROLE](signals)
+
+
+trio.run(main)
