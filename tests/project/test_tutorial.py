@@ -113,12 +113,15 @@ async def test_readme_listener_ends_with_barnacle(readme, ending):
     assert (result.code, result.err) == (0, "")
 
 
-async def test_readme_supervised_service(readme):
+async def test_readme_supervised_service_and_control(readme):
     async with readme.python("service.py") as service:
-        result = await service.end(None)
-    assert (result.code, result.err) == (0, "")
-    events = result.out.splitlines()
-    assert events[-4:] == ["Refreshed", "Paused", "Resumed", "ShutDown"]
+        await service.line("connected:")
+        async with readme.python("control.py") as control:
+            result = await control.end(None)
+        assert (result.code, result.out, result.err) == (0, "connected: service@127.0.0.1\n", "")
+
+        async with readme.start("python hello.py ann"):
+            await service.line("connected: ann@127.0.0.1")
 
 
 async def test_readme_call_from_python(readme):
