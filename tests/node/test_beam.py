@@ -198,3 +198,13 @@ async def test_simultaneous_connects(erlang):
                 assert len(changes) == 1, changes
                 await node.disconnect(beam.name)
                 await sees(beam)
+
+
+@pytest.mark.parametrize("basename", ["shop.web", "shop+web"])
+async def test_error_names_the_characters_that_a_beam_node_accepts(erlang, basename):
+    async with (
+        open_node(f"{basename}@127.0.0.1", cookie=COOKIE, connect_timeout=2) as node,
+        open_beam(erlang) as beam,
+    ):
+        with pytest.raises(PeerUnreachable, match="only letters, digits, '_' and '-' before the"):
+            await node.connect(beam.name)

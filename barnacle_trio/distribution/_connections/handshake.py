@@ -41,6 +41,7 @@ _REPLY = struct.Struct(">cI16s")  # tag, challenge, digest
 _ACK = struct.Struct(">c16s")  # tag, digest
 _OLD_VERSION = 5
 _HOST_ONLY = re.compile(rb"[!-?A-~]*")  # A request for a dynamic name contains no '@'.
+_BEAM_BASENAME = re.compile(r"[A-Za-z0-9_-]+")  # A BEAM node answers any other with `nok`.
 
 # The first two bytes of other protocols, which appear to us as the length of a huge message.
 _OTHER_PROTOCOLS = {
@@ -217,7 +218,7 @@ async def initiate_handshake(
             )
         message = await channel.request(b"strue")
     else:
-        _check_status(status, name)
+        _check_status(status, name, local.name)
         message = await channel.read()
 
     # Parse the peer's identity and challenge.
@@ -253,10 +254,16 @@ async def initiate_handshake(
     return HandshakeResult(channel.peer, bytes(channel.buffer), agreed_flags(local.flags, flags))
 
 
-def _check_status(status: bytes, name: NodeName) -> None:
+def _check_status(status: bytes, name: NodeName, own_name: NodeName) -> None:
     match status:
         case b"sok" | b"sok_simultaneous":
             return
+        case b"snok" if not _BEAM_BASENAME.fullmatch(own_name.basename):
+            raise HandshakeNok(
+                f"{name} declined the handshake: if it is a BEAM node, rename {own_name}, because "
+                "BEAM nodes accept only letters, digits, '_' and '-' before the '@'. "
+                "Otherwise, its address may lead to a node with this node's name"
+            )
         case b"snok":
             raise HandshakeNok(
                 f"{name} declined the handshake: either its address leads back to this node or "
