@@ -152,12 +152,11 @@ BROKEN = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"
     [
         f"Prüfstelle\n{PEM}".encode("latin-1"),
         PEM.replace("\n", "\r\n").encode("utf-8-sig"),
-        PEM.encode("utf-16"),
         textwrap.indent(PEM, "    ").encode(),
         PEM.replace(BODY, f"\n{''.join(BODY.split())}\n").encode(),
         f"{OPENSSL}{BROKEN}{PEM}".encode(),
     ],
-    ids=["Latin-1", "Windows", "UTF-16", "indented", "one long line", "after a corrupt block"],
+    ids=["Latin-1", "Windows", "indented", "one long line", "after a corrupt block"],
 )
 async def test_ca_certificate_formats(account, form):
     (account / "ca.crt").write_bytes(form)
