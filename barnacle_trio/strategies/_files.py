@@ -11,7 +11,7 @@ from pathlib import Path
 from barnacle_trio._errors import DiscoveryError
 from barnacle_trio._platform.files import HAS_FILE_MODES, NON_BLOCKING
 from barnacle_trio._strategy import run_in_thread
-from barnacle_trio._util.text_files import decode_text
+from barnacle_trio._util.validation import decode_text
 
 MAX_FILE_BYTES = 1 << 20
 # Parsing stops after this many invalid lines.
@@ -32,7 +32,6 @@ async def read_text(path: Path) -> str:
     try:
         return decode_text(data)
     except ValueError as error:
-        # Drop the cause, because it holds the file's bytes.
         raise DiscoveryError(f"{path}: {error}") from None
 
 

@@ -106,7 +106,7 @@ def address_seeds():
 
 def hosts_file(data):
     """Check that any file yields valid hosts and a bounded list of bad lines."""
-    found = parse_hosts(data)
+    found = parse_hosts(data.decode("utf-8", "replace"))
     lines = len(re.split(rb"\r\n|\r|\n", data))
     assert len(found.hosts) <= MAX_HOSTS
     assert len(found.bad) <= MAX_BAD_LINES + 1
@@ -116,7 +116,7 @@ def hosts_file(data):
         NodeName(f"n@{host}")
 
     quoted = [re.sub(r"(['\\])", r"\\\1", host) for host in found.hosts]
-    round_tripped = parse_hosts("".join(f"'{host}'.\n" for host in quoted).encode())
+    round_tripped = parse_hosts("".join(f"'{host}'.\n" for host in quoted))
     assert round_tripped.hosts == found.hosts
     assert not round_tripped.bad
 

@@ -14,7 +14,6 @@ from barnacle_trio import (
     DiscoveryError,
     FixedPort,
     NodeName,
-    NodeOptions,
     PeerUnreachable,
     configured,
     epmd,
@@ -25,7 +24,6 @@ from barnacle_trio import (
 from barnacle_trio._strategy import discover
 from barnacle_trio.cli._options import parse_listen
 from barnacle_trio.distribution._connections import tcp
-from barnacle_trio.strategies._hosts_file import parse_hosts
 from barnacle_trio.strategies._spec import parse_words
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import set_home
@@ -306,21 +304,6 @@ def test_unexpanded_variable_in_strategy(monkeypatch, caplog):
     monkeypatch.setenv("BARNACLE_STRATEGY", "$(STRATEGY)")
     with pytest.raises(ConfigurationError, match="not expanded"):
         configured()
-
-
-def test_hosts_file_with_cr_line_ends():
-    file = parse_hosts(b"% our hosts\r'a'.\rB.\r'c'.\r")
-    assert file.hosts == ("a", "c")
-    assert [line for line, _ in file.bad] == [3]
-
-
-def test_args_file_with_cr_line_ends_warns(tmp_path, caplog):
-    path = tmp_path / "vm.args"
-    path.write_bytes(b"-name a@127.0.0.1\r# comment\r-hidden\r")
-
-    options = NodeOptions.from_erl_flags({"ERL_FLAGS": f'-args_file "{path.as_posix()}"'})
-    assert not options.hidden
-    assert "CR line ends" in caplog.text
 
 
 async def test_host_name_in_listen_names_both_wildcards():

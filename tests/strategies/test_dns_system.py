@@ -155,10 +155,9 @@ def test_invalid_nameserver_line_is_skipped(check, conf):
     check("app.example.test", APP, conf=conf)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_editor_encodings_are_read(look_up, encoding):
+def test_byte_order_mark_and_crlf_are_read(look_up):
     """The strategy reads the file as intended, whereas glibc skips what it cannot parse."""
-    conf = "nameserver 127.0.0.1\r\nsearch corp.test\r\n".encode(encoding).decode("latin-1")
+    conf = "nameserver 127.0.0.1\r\nsearch corp.test\r\n".encode("utf-8-sig").decode("latin-1")
     assert look_up("app", conf=conf)["ours"] == ["10.0.0.8"]
 
 

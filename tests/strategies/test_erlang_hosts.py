@@ -10,7 +10,6 @@ import trio
 
 from barnacle_trio import ConfigurationError, NodeName, erlang_hosts
 from barnacle_trio._names import check_host
-from barnacle_trio._util.text_files import encoding_problem
 from barnacle_trio.strategies._files import MAX_BAD_LINES
 from barnacle_trio.strategies._hosts_file import MAX_HOSTS, parse_hosts
 from tests.support.beam import open_beam
@@ -23,11 +22,11 @@ OTHERS = ("127.0.0.2", "127.0.0.3")
 
 
 def parsed_hosts(text):
-    return list(parse_hosts(text.encode() if isinstance(text, str) else text).hosts)
+    return list(parse_hosts(text).hosts)
 
 
 def bad_lines(text):
-    return parse_hosts(text.encode() if isinstance(text, str) else text).bad
+    return parse_hosts(text).bad
 
 
 GOOD = {
@@ -51,18 +50,21 @@ def test_hosts_keep_their_order(text):
     assert parsed_hosts(text) == GOOD[text]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_wrong_encoding_is_read_and_reported(encoding):
-    """Erlang would reject such a file."""
-    data = "'a'.\r\n'b'.\r\nC.\r\n".encode(encoding)
-    assert parsed_hosts(data) == ["a", "b"]
-    marked, other = bad_lines(data)
-    assert marked == (1, encoding_problem(data))
-    assert other[0] == 3
-    assert parsed_hosts(b"\xff\xfea") == []
-    assert parsed_hosts("% café\n'a'.".encode("latin-1")) == ["a"], (
-        "a comment may be in any encoding"
-    )
+@pytest.mark.parametrize("newline", ["\r\n", "\r"])
+async def test_byte_order_mark_and_line_ends(tmp_path, newline):
+    path = tmp_path / "hosts"
+    path.write_text("% ours\n'127.0.0.1'.\n", "utf-8-sig", newline=newline)
+    async with own_epmd():
+        assert kind_and_nodes(await ask(erlang_hosts(path))) == ("complete", set())
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+async def test_other_encodings_are_refused(tmp_path, encoding):
+    path = tmp_path / "hosts"
+    path.write_text("% caf\u00e9\n'127.0.0.1'.\n", encoding)
+    answer = await ask(erlang_hosts(path))
+    assert answer.kind == "failed"
+    assert "save the file as UTF-8" in str(answer.error)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +136,6 @@ def random_files(number):
 @pytest.mark.slow
 async def test_beam_reads_the_same_hosts(erlang, epmd_port, tmp_path):
     files = [*random_files(400), *GOOD, "'a'.\n'b'", "'a\nb'.", '"a".', "'a'.\n''.", "if."]
-    files += ["\ufeff'a'.", "\ufeff% c\n'a'.", "% c\r'a'.\n'b'."]
     for number, text in enumerate(files):
         folder = tmp_path / str(number)
         folder.mkdir()
@@ -160,7 +161,7 @@ async def test_beam_reads_the_same_hosts(erlang, epmd_port, tmp_path):
     read = 0
     refused = 0
     for text, theirs in zip(files, answers, strict=True):
-        ours = parse_hosts(text.encode())
+        ours = parse_hosts(text)
         if theirs is None:
             assert ours.bad, text
             refused += 1

@@ -36,7 +36,7 @@ def test_path_argument():
         node_file(["a@h"])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"])
 async def test_editor_encodings_are_read(path, encoding, ends):
     for text in (
@@ -65,6 +65,7 @@ async def test_editor_encodings_are_read(path, encoding, ends):
         ("# none\n", "failed", set(), " lists no nodes"),
         (b"\xef\xbb\xbf", "failed", set(), " lists no nodes"),
         (None, "failed", set(), ": No such file or directory"),
+        ("a@h\n".encode("utf-16-le"), "failed", set(), ": it contains NUL bytes, as UTF-16 does"),
         (b"a@h\n# B\xfcro\n", "failed", set(), ": line 2 is not UTF-8 text: save the file as"),
         (b"a@h\n" * MAX_FILE_BYTES, "failed", set(), f": it is longer than {MAX_FILE_BYTES} bytes"),
         ("nonsense\n" * 100_000, "failed", set(), f"; and {MAX_BAD_LINES - 2} more"),

@@ -147,8 +147,7 @@ def test_file_is_parsed_like_erlang(erlang_reader):
     home, read_with_erlang = erlang_reader
     file = home / ".erlang.cookie"
     for content in (
-        SECRET, " spaces stay ", "a b\n\r\n ", "~!@#$%^&*()", "a \r\n", f"\ufeff{SECRET}\n",
-        "\na", "a\t\n",
+        SECRET, " spaces stay ", "a b\n\r\n ", "~!@#$%^&*()", "a \r\n", "\na", "a\t\n",
     ):  # fmt: skip
         file.unlink(missing_ok=True)
         write_file(file, content)
@@ -178,22 +177,27 @@ NOT_PRINTABLE = "it contains a character that is not printable ASCII"
     [
         *((content, "is empty") for content in (b"", b"\n", b"\r\n\n")),
         (b"x" * 256, "has 256 characters"),
-        (SECRET.encode() + b"\0", NOT_PRINTABLE),
-        (b"\0" * 20, NOT_PRINTABLE),
-        (SECRET.encode() + b"\xe4", NOT_PRINTABLE),
+        (SECRET.encode() + b"\0", "it contains NUL bytes"),
+        (b"\0" * 20, "it contains NUL bytes"),
+        (SECRET.encode() + b"\xe4", "save the file as UTF-8"),
         ("geheim\u00e4\n".encode(), NOT_PRINTABLE),
         (SECRET.encode() + b"\nmore", "it contains more than one line"),
         (SECRET.encode() + b"\rmore\r", "it contains more than one line"),
         (b"\r\n" + SECRET.encode(), "it contains an empty line before the cookie"),
         (b"a\tb", "it contains a tab"),
         (b"a\t\n", "it contains a tab"),
-        (SECRET.encode("utf-8-sig"), "it begins with a byte-order mark: save it as UTF-8 without"),
-        (SECRET.encode("utf-16"), "it is UTF-16 text: save it as UTF-8 without"),
+        (SECRET.encode("utf-16"), "save the file as UTF-8"),
+        (SECRET.encode("utf-16-le"), "save the file as UTF-8"),
     ],
 )
 def test_invalid_file_content(home, file, content, reason):
     write_file(file, content)
     assert reason in file_error(home)
+
+
+def test_file_with_byte_order_mark_and_crlf(home, file):
+    write_file(file, f"{SECRET}\r\n".encode("utf-8-sig"))
+    assert read(home) == SECRET.encode()
 
 
 @needs_posix("file modes and owners")

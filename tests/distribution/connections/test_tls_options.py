@@ -144,8 +144,8 @@ def test_line_endings(tmp_path, newline):
     [
         (None, "No such file"),
         ("[]. % \u00e9".encode("latin-1"), "not UTF-8"),
-        ("[].".encode("utf-16"), "it is UTF-16 text: save it as UTF-8"),
-        ("[].".encode("utf-8-sig"), "it begins with a byte-order mark"),
+        ("[].".encode("utf-16"), "save the file as UTF-8"),
+        ("[].".encode("utf-16-le"), "save the file as UTF-8"),
         (b" " * (tls_options.MAX_OPTFILE_BYTES + 1), "longer than"),
     ],
 )
@@ -155,6 +155,13 @@ def test_unreadable_file(tmp_path, data, message):
         path.write_bytes(data)
     with pytest.raises(ConfigurationError, match=message):
         tls_options.read_optfile(path)
+
+
+def test_file_with_byte_order_mark_and_crlf(tmp_path):
+    path = tmp_path / "ssl.conf"
+    text = '[{server, [{certfile, "c.pem"}]}, % ours\n {client, [{verify, verify_none}]}].\n'
+    path.write_text(text, "utf-8-sig", newline="\r\n")
+    assert tls_options.read_optfile(path).cert == "c.pem"
 
 
 async def test_tls_argument_overrides_file(monkeypatch, tmp_path):
@@ -187,7 +194,7 @@ DAMAGED_FILES = {
     "missing": (lambda _: None, ""),
     "empty": (lambda _: b"", ""),
     "something else": (lambda _: b"no certificate\n", ""),
-    "utf-16": (lambda text: (text * 2).encode("utf-16"), "is UTF-16 text: save it as UTF-8"),
+    "utf-16": (lambda text: (text * 2).encode("utf-16"), "is not .* save the file as UTF-8"),
     # This happens to files that pass through environment variables, email or YAML.
     "return": (lambda text: text.replace("\n", "\r").encode(), NO_LINE_BREAKS),
     "one line": (lambda text: text.replace("\n", " ").encode(), NO_LINE_BREAKS),
