@@ -12,9 +12,10 @@ from importlib.metadata import version
 from inspect import iscoroutinefunction
 from pathlib import Path
 from shutil import get_terminal_size
+from typing import Annotated, cast, get_args
 
 import trio
-from cyclopts import App, UnknownCommandError
+from cyclopts import App, Parameter, UnknownCommandError
 
 from barnacle_trio import ConfigurationError
 from barnacle_trio._platform.processes import raise_open_file_limit
@@ -22,7 +23,7 @@ from barnacle_trio._platform.stdout import use_utf8
 from barnacle_trio.strategies._quoting import redact
 from barnacle_trio.strategies._spec import KINDS
 from ._call import CALL_HELP, call
-from ._completion import COMPLETE_COMMAND, SCRIPTS, Shell, complete, completion_lines
+from ._completion import Shell, completion_script
 from ._console import BROKEN_PIPE, BUG, OK, configure_logging, describe_failure, run_until_signal
 from ._doctor import doctor, ping
 from ._functions import FUNCTIONS_HELP, functions
@@ -109,8 +110,15 @@ app = App(
 )
 
 
+def _command_names() -> list[str]:
+    return [name for name in app if not name.startswith("-")]
+
+
+_HelpWord = Annotated[str | None, Parameter(completer=lambda _: [*_command_names(), *KINDS])]
+
+
 @app.command(name="help")
-def explain(word: str | None = None, /) -> None:
+def explain(word: _HelpWord = None, /) -> None:
     """Show help for a command or a strategy, or list all commands.
 
     Args:
@@ -134,8 +142,7 @@ def explain(word: str | None = None, /) -> None:
 
 
 def _unknown_name_error(word: str, what: str, extra: Iterable[str] = ()) -> ConfigurationError:
-    commands = [name for name in app if not name.startswith("-")]
-    known = [*commands, *extra]
+    known = [*_command_names(), *extra]
     similar = get_close_matches(word.partition(":")[0], known, n=1)
     hint = f"did you mean {similar[0]}?" if similar else f"choose from {', '.join(known)}"
     return ConfigurationError(f"unknown {what} {redact(word)}: {hint}")
@@ -154,14 +161,12 @@ def completion(shell: Shell | None = None, /) -> None:
     Args:
       shell: the shell to print the script for. Defaults to $SHELL.
     """
-    script = SCRIPTS.get(shell or Path(os.environ.get("SHELL", "")).name)
-    if script is None:
-        *others, last = SCRIPTS
+    chosen = shell or Path(os.environ.get("SHELL", "")).name
+    if chosen not in get_args(Shell):
         raise ConfigurationError(
-            "$SHELL is not a supported shell: "
-            f"run barnacle completion {', '.join(others)} or {last}"
+            "$SHELL is not a supported shell: run barnacle completion bash, zsh or fish"
         )
-    print(script, end="")
+    print(completion_script(app, cast(Shell, chosen)), end="")
 
 
 @app.command
@@ -203,11 +208,7 @@ def run_command_line(arguments: Sequence[str]) -> int:
         os.environ["COLUMNS"] = str(max(width, MIN_TERMINAL_WIDTH))
 
     try:
-        if arguments and arguments[0] == COMPLETE_COMMAND:
-            _print_completions(arguments[1:])
-            code = OK
-        else:
-            code = _run_command(arguments)
+        code = _run_command(arguments)
         sys.stdout.flush()
     except UnknownCommandError as error:
         # The message from cyclopts lists only some of the commands.
@@ -228,11 +229,6 @@ def _run_command(arguments: Sequence[str]) -> int:
         return trio.run(partial(run_until_signal, run_command, **events))
     run_command()
     return OK
-
-
-def _print_completions(request: Sequence[str]) -> None:
-    for line in completion_lines(request, partial(complete, app)):
-        sys.stdout.buffer.write(os.fsencode(line) + b"\n")  # file names may not be valid UTF-8
 
 
 def _report_failure(error: BaseException) -> int:

@@ -24,7 +24,7 @@ from barnacle_trio.blocking._hosts import green_thread_library
 from . import _django as django
 from ._lifespan import Lifespan, check_lifespan_target
 from ._modules import check_target, load_functions, reporting_user_errors
-from ._options import NodeFlags, RepeatedOption, Verbose
+from ._options import NodeFlags, RepeatedOption, StrategyOption, Verbose
 from ._shutdown import limiting_exit_after_error, warn_about_new_handlers
 from ._worker import UserProgram, run_worker
 from ._worker_log import WorkerLog
@@ -54,7 +54,7 @@ def serve(
     *modules: str,
     lifespan: Annotated[str | None, Parameter(show_default=False)] = None,
     node: NodeFlags = NodeFlags(),
-    strategy: RepeatedOption = (),
+    strategy: StrategyOption = (),
     loop: Literal["trio", "asyncio"] = "trio",
     max_concurrent: RepeatedOption = (),
     grace: float = 10.0,
