@@ -68,15 +68,6 @@ def _initial_attributes(alias: str) -> dict[str, Any]:
     return {name: getattr(caches[alias], name, None) for name in _CACHE_ATTRIBUTES}
 
 
-def is_muted(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    """Return whether a handler is off without ``DEBUG``, as Django's default console handler is."""
-    require_debug: Any = getattr(sys.modules.get("django.utils.log"), "RequireDebugTrue", ())
-    return any(
-        isinstance(log_filter, require_debug) and not log_filter.filter(record)
-        for log_filter in handler.filters
-    )
-
-
 @contextmanager
 def fresh_connections() -> Iterator[None]:
     """Treat the connections to databases and caches as Django does around a request."""

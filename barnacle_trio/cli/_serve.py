@@ -27,7 +27,7 @@ from ._modules import check_target, load_functions, reporting_user_errors
 from ._options import NodeFlags, RepeatedOption, StrategyOption, Verbose
 from ._shutdown import limiting_exit_after_error, warn_about_new_handlers
 from ._worker import UserProgram, run_worker
-from ._worker_log import WorkerLog
+from ._worker_log import complete_logging, protect_loggers
 from ._worker_settings import WorkerSettings, parse_limit, parse_page_address
 
 SERVE_HELP = """A module's functions are those that it decorates with `@remote`, and those that have
@@ -113,7 +113,7 @@ def serve(
 
 def _load_program(targets: Sequence[str], lifespan_target: str | None, verbose: int) -> UserProgram:
     """Import the user's code."""
-    log = WorkerLog(verbose)
+    protect_loggers()
     default_handlers = stop_handlers()
     if read_variable(django.SETTINGS_VARIABLE) is not None:
         with reporting_user_errors(f"cannot set Django up, as {django.SETTINGS_VARIABLE} requests"):
@@ -129,9 +129,10 @@ def _load_program(targets: Sequence[str], lifespan_target: str | None, verbose: 
             "do not patch it in a worker, whose plain functions run in real threads"
         )
 
-    log.configure()
+    if lifespan is None:
+        complete_logging(verbose)
     warn_about_new_handlers(default_handlers)
-    return UserProgram(functions, lifespan, log, stop_handlers())
+    return UserProgram(functions, lifespan, verbose, stop_handlers())
 
 
 def _run_on_asyncio(program: UserProgram, settings: WorkerSettings) -> None:

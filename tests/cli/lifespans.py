@@ -4,7 +4,6 @@ import asyncio
 import logging.config
 import os
 import signal
-import sys
 import threading
 import warnings
 from contextlib import asynccontextmanager
@@ -155,22 +154,6 @@ async def with_signalled_fork():
         os._exit(0)
     await asyncio.to_thread(os.waitpid, pid, 0)
     yield
-
-
-@asynccontextmanager
-async def adding_a_handler():
-    app, library = map(logging.getLogger, ["app", "lib"])
-    library.addHandler(logging.NullHandler())
-    library.error("connecting")
-    logging.root.handlers[0].setFormatter(logging.Formatter("root: %(message)s"))
-    if not app.handlers:
-        handler = logging.StreamHandler()
-        handler.addFilter(lambda record: sys.stderr.write("filtered\n"))
-        app.addHandler(handler)
-    app.warning("ready")
-    yield
-    app.warning("closing")
-    library.warning("slow")
 
 
 @asynccontextmanager

@@ -1,7 +1,5 @@
 """`barnacle serve`, as a real process that gets real signals."""
 
-import io
-import logging
 import os
 import queue
 import re
@@ -29,7 +27,6 @@ from barnacle_trio._util.stop_signals import REPEATED_SIGNAL_SECONDS
 from barnacle_trio.cli._console import CommandError
 from barnacle_trio.cli._lifespan import Lifespan
 from barnacle_trio.cli._modules import load_functions
-from barnacle_trio.cli._worker_log import _is_console
 from tests.blocking.programs import require_modules
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
@@ -335,114 +332,6 @@ async def test_errors_are_logged_with_tracebacks(caller):
         with pytest.raises(RemoteError):
             await caller.run(served.fail.options(node=worker.name))
         await worker.wait(lambda: "raise KeyError" in worker.err)
-
-
-async def test_module_may_configure_logging(write_modules, tmp_path):
-    write_modules(
-        app="""
-        import logging
-        logging.basicConfig(format="mine: %(message)s", level="INFO")
-        @remote
-        def nothing():
-            pass
-        """
-    )
-    async with serving("app", cwd=tmp_path) as worker:
-        result = await worker.end()
-    assert "is leaving" in result.err
-    assert all(line.startswith("mine: ") for line in result.err.splitlines())
-
-
-async def log_of(write_modules, folder, setup="", call=""):
-    """Return the standard error of a worker whose module has ``setup``, after running ``call``."""
-    write_modules(
-        app=f"""
-        import logging, logging.config
-        log = logging.getLogger("shop")
-        {setup}
-        @remote(name="run")
-        def run():
-            {call}
-            log.warning("order placed")
-        """
-    )
-    async with serving("app", "-v", cwd=folder) as worker:
-        await output("call", "run", "--node", worker.name)
-        return (await worker.end()).err
-
-
-@pytest.mark.parametrize("when", ["setup", "call"])
-async def test_dict_config_does_not_silence_the_library(write_modules, tmp_path, when):
-    config = {
-        "version": 1,
-        "formatters": {"mine": {"format": "mine: %(message)s"}},
-        "handlers": {"mine": {"class": "logging.StreamHandler", "formatter": "mine"}},
-        "root": {"handlers": ["mine"]},
-    }
-    log = await log_of(write_modules, tmp_path, **{when: f"logging.config.dictConfig({config})"})
-    assert re.search("^mine: .*is leaving", log, re.MULTILINE)
-
-
-@pytest.mark.parametrize(
-    ("setup", "call", "prefix"),
-    [
-        ("log.addHandler(logging.StreamHandler())", "", ""),
-        ("", "logging.basicConfig(format='mine: %(message)s')", "mine: "),
-        ("log.addHandler(logging.NullHandler())", "logging.info('ignored')", r"\d.* shop: "),
-        ("log.addHandler(logging.FileHandler('audit.log'))", "", r"\d.* shop: "),
-    ],
-)
-async def test_record_is_printed_once(write_modules, tmp_path, setup, call, prefix):
-    log = await log_of(write_modules, tmp_path, setup, call)
-    [line] = [line for line in log.splitlines() if "order placed" in line]
-    assert re.fullmatch(f"{prefix}order placed", line)
-    assert "is leaving" in log
-
-
-@pytest.mark.parametrize(
-    ("handler", "change", "printed"),
-    [
-        ("logging.StreamHandler()", "setLevel('ERROR')", []),
-        ("logging.StreamHandler()", "addFilter(lambda record: False)", []),
-        ("RichHandler(console=Console(stderr=True))", "setLevel('INFO')", ["paid", "placed"]),
-        ("logging.FileHandler('audit.log')", "setLevel('INFO')", ["placed"]),
-        ("logging.FileHandler('audit.log')", "setLevel('ERROR')", ["paid", "placed"]),
-        ("logging.StreamHandler(open('audit.log', 'a'))", "setLevel('INFO')", ["placed"]),
-        ("logging.NullHandler()", "setLevel('INFO')", ["paid", "placed"]),
-        ("QueueHandler(Queue())", "setLevel('INFO')", []),
-        ("QueueHandler(Queue())", "setLevel('ERROR')", ["paid", "placed"]),
-        ("QueueHandler(Queue())", "addFilter(lambda record: False)", ["placed"]),
-    ],
-)
-async def test_handlers_decide_what_is_printed(write_modules, tmp_path, handler, change, printed):
-    setup = (
-        "from rich.console import Console; from rich.logging import RichHandler; "
-        "from logging.handlers import QueueHandler; from queue import Queue; "
-        f"handler = {handler}; handler.{change}; log.addHandler(handler); log.setLevel('INFO')"
-    )
-    log = await log_of(write_modules, tmp_path, setup, "log.info('order paid')")
-    assert re.findall(r"order (\w+)", log) == printed
-    assert "is leaving" in log
-
-
-@pytest.mark.parametrize("name", ["stdout", "stderr"])
-def test_replacing_a_standard_stream_changes_no_console(name, tmp_path, monkeypatch):
-    with (tmp_path / "out").open("w") as out, (tmp_path / "audit.log").open("w") as audit:
-        monkeypatch.setattr(sys, f"__{name}__", out)
-        monkeypatch.setattr(sys, name, io.StringIO())
-        assert not _is_console(logging.StreamHandler(audit))
-        monkeypatch.setattr(sys, name, audit)
-        assert _is_console(logging.StreamHandler(out))
-
-
-def test_standard_stream_in_a_file_is_a_console(tmp_path, monkeypatch):
-    with (tmp_path / "out").open("w") as out, (tmp_path / "out").open("a") as same_file:
-        monkeypatch.setattr(sys, "stdout", out)
-        monkeypatch.setattr(sys, "stderr", sys.__stderr__)
-        assert _is_console(logging.StreamHandler(out))
-        assert _is_console(logging.StreamHandler(same_file))
-        monkeypatch.setattr(sys, "stdout", sys.__stdout__)
-        assert not _is_console(logging.StreamHandler(out))
 
 
 async def test_control_characters_stay_text(write_modules, tmp_path):

@@ -180,15 +180,6 @@ async def test_signal_to_a_fork_does_not_reach_the_worker():
     assert "got SIGUSR1" not in result.out
 
 
-async def test_lifespan_sees_the_log_handler_of_the_worker():
-    async with serving(served.__name__, *flags("adding_a_handler")) as worker:
-        result = await worker.end()
-    assert re.fullmatch(
-        r"\d.* ERROR lib: connecting\nfiltered\nready\nfiltered\nclosing\nroot: slow\n",
-        result.err,
-    )
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -1,11 +1,9 @@
-"""Inspects the loggers and records of `logging`, and replaces its functions for configuration."""
+"""Inspects the loggers and records of `logging`."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from functools import wraps
-from typing import Any
+from functools import cache
 
 
 def all_loggers() -> dict[str, logging.Logger]:
@@ -22,35 +20,20 @@ def is_from_structlog(record: logging.LogRecord) -> bool:
     return hasattr(record, "_logger") and hasattr(record, "_name")
 
 
-def remove_before_basic_config(handler: logging.Handler) -> None:
-    """Make a root handler give way to `logging.basicConfig`, which would otherwise do nothing."""
-    original = logging.basicConfig
-
-    @wraps(original)
-    def basic_config(**options: Any) -> None:
-        logging.root.removeHandler(handler)
-        original(**options)
-
-    logging.basicConfig = basic_config
-
-
 def keep_loggers_enabled(package: str) -> None:
-    """Exempt a package's loggers from ``disable_existing_loggers``, which is on by default."""
-    from logging import config
+    """Exempt a package's loggers from ``disable_existing_loggers``, which is on by default.
 
-    def wrap(configure: Callable[..., None]) -> Callable[..., None]:
-        @wraps(configure)
-        def wrapper(*args: Any, **options: Any) -> None:
-            enabled = [
-                logger
-                for name, logger in all_loggers().items()
-                if name.partition(".")[0] == package and not logger.disabled
-            ]
-            configure(*args, **options)
-            for logger in enabled:
-                logger.disabled = False
+    Enabling them once would not do: a served function may configure logging too, as Alembic does.
+    """
+    for name, logger in all_loggers().items():
+        if name.partition(".")[0] == package and not isinstance(logger, _NeverDisabled):
+            logger.__class__ = _never_disabled(type(logger))
 
-        return wrapper
 
-    config.dictConfig = wrap(config.dictConfig)
-    config.fileConfig = wrap(config.fileConfig)
+class _NeverDisabled:
+    disabled = property(lambda _self: False, lambda _self, _value: None)
+
+
+@cache
+def _never_disabled(cls: type[logging.Logger]) -> type[logging.Logger]:
+    return type(cls.__name__, (_NeverDisabled, cls), {})
