@@ -70,8 +70,6 @@ async def test_job(function, calls, nodes, nursery):
     assert calls == [1]
 
 
-# `implement` recognizes a wrapper around an async function, and calls it in the event loop.
-@pytest.mark.parametrize("function", ["def", "lambda", "callable object", "method"], indirect=True)
 async def test_remote_function(function, calls, nodes, nursery, caplog):
     @remote
     def charge(argument: int) -> None: ...

@@ -3,7 +3,6 @@
 import asyncio
 import functools
 import threading
-from asyncio import run
 from collections.abc import Iterator
 
 import pytest
@@ -143,20 +142,6 @@ def with_asyncio_run(function):
     return wrapper
 
 
-def with_imported_run(function):
-    return functools.wraps(function)(lambda *args: run(function(*args)))
-
-
-def with_aliased_run(function):
-    @functools.wraps(function)
-    def wrapper(*args):
-        import asyncio as loops
-
-        return loops.run(function(*args))
-
-    return wrapper
-
-
 def with_own_loop(function):
     @functools.wraps(function)
     def wrapper(*args):
@@ -169,13 +154,11 @@ def with_own_loop(function):
     return wrapper
 
 
-def with_runner(function):
-    @functools.wraps(function)
-    def wrapper(*args):
-        with asyncio.Runner() as runner:
-            return runner.run(function(*args))
+def through_a_helper(function):
+    def finish(coroutine):
+        return asyncio.run(coroutine)
 
-    return wrapper
+    return functools.wraps(function)(lambda *args: finish(function(*args)))
 
 
 def passing(function):
@@ -186,10 +169,8 @@ def passing(function):
     "decorator",
     [
         with_asyncio_run,
-        with_imported_run,
-        with_aliased_run,
         with_own_loop,
-        with_runner,
+        through_a_helper,
         lambda f: passing(with_asyncio_run(f)),
     ],
 )
@@ -202,29 +183,6 @@ async def test_wrapper_that_runs_an_event_loop_gets_a_thread(decorator):
 
     async with open_cluster(thread) as (caller, _):
         assert await caller.run(thread) != threading.get_ident()
-
-
-async def test_other_plain_wrappers_run_in_the_event_loop(autojump_clock):
-    async def sleep(seconds: int) -> int:
-        await trio.sleep(seconds)
-        return seconds
-
-    class Retry:
-        def __init__(self, sleep):
-            self.run = lambda function, *args: function(*args)
-
-    @remote
-    @functools.wraps(sleep)
-    def cached(seconds):
-        trio.lowlevel.current_task()  # This fails in a thread.
-        return Retry(trio.sleep).run(sleep, seconds) if seconds else 0
-
-    async with open_cluster(cached) as (caller, _):
-        assert await caller.run(cached, 0) == 0
-        with trio.fail_after(2):
-            async with trio.open_nursery() as nursery:
-                for _ in range(10):
-                    nursery.start_soon(caller.run, cached, 1)
 
 
 def test_decorator_without_wraps_is_refused():

@@ -1,0 +1,92 @@
+"""Calls the plain wrapper that a decorator has put around an ``async def``.
+
+A wrapper may block, for example in `asyncio.run`, so it is called in a thread. What it returns is
+awaited or iterated in the event loop, with the context variables that the wrapper has set.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Collection
+from contextvars import ContextVar, copy_context
+from typing import Any, TypeAlias
+
+import trio
+
+from barnacle_trio._util.callables import function_name, is_async
+from barnacle_trio._util.workarounds.thread_advice import is_no_loop_error
+
+_Variables: TypeAlias = dict[ContextVar[Any], Any]
+
+
+def is_async_def(function: Callable[..., Any]) -> bool:
+    """Return whether a function, or an object's ``__call__``, is defined with ``async def``."""
+    return is_async(function) or any(
+        map(inspect.isasyncgenfunction, (function, type(function).__call__))
+    )
+
+
+def is_plain_wrapper(function: Callable[..., Any]) -> bool:
+    """Return whether a plain function wraps an ``async def``. A plain generator is no wrapper."""
+    wrapped = inspect.unwrap(function, stop=inspect.isgeneratorfunction)
+    return is_async_def(wrapped) and not is_async_def(function)
+
+
+def adapt_call(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a plain function, which returns a coroutine if the wrapper returns an awaitable."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        result, variables = _call(wrapper, args, kwargs)
+        return _finish(result, variables) if inspect.isawaitable(result) else result
+
+    return call
+
+
+def adapt_stream(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Return an async function, which returns the wrapper's iterable."""
+
+    async def start(*args: Any, **kwargs: Any) -> Any:
+        if trio.lowlevel.in_trio_task():
+            result, variables = await trio.to_thread.run_sync(_call, wrapper, args, kwargs)
+        else:
+            import asyncio
+
+            result, variables = await asyncio.to_thread(_call, wrapper, args, kwargs)
+
+        iterable = await _finish(result, variables)
+        return _iterate(iterable) if isinstance(iterable, list | tuple) else iterable
+
+    return start
+
+
+def _call(
+    wrapper: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Any, _Variables]:
+    """Return the wrapper's result, and the context variables that it has set."""
+    before = copy_context()
+    try:
+        result = wrapper(*args, **kwargs)
+    except Exception as error:
+        if is_no_loop_error(error, has_asyncio=True):
+            raise RuntimeError(
+                f"a decorator's wrapper around {function_name(wrapper)} runs in a thread because "
+                f"it is not async, but it used the event loop ({error}): define it with `async def`"
+            ) from error
+        raise
+
+    return result, {
+        variable: value
+        for variable, value in copy_context().items()
+        if variable not in before or before[variable] is not value
+    }
+
+
+async def _finish(result: Any, variables: _Variables) -> Any:
+    for variable, value in variables.items():
+        variable.set(value)
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _iterate(items: Collection[Any]) -> AsyncIterator[Any]:  # noqa: ASYNC900 - no cleanup
+    for item in items:
+        yield item

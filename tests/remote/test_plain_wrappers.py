@@ -1,0 +1,176 @@
+"""A plain wrapper around an `async def` is called in a thread, and its result in the event loop."""
+
+import asyncio
+import functools
+import threading
+from collections.abc import AsyncIterator
+from contextvars import ContextVar
+
+import anyio
+import pytest
+import trio
+
+from barnacle_trio import RemoteError, remote
+from barnacle_trio.testing import open_memory_nodes
+from tests.aio.loops import in_loop
+from tests.remote.shop import open_cluster, read
+
+wrapper_thread = ContextVar("wrapper_thread", default=None)
+
+
+def recording(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        wrapper_thread.set(threading.get_ident())
+        return function(*args)
+
+    return wrapper
+
+
+def blocking(function):
+    return functools.wraps(function)(lambda *args: asyncio.run(function(*args)))
+
+
+async def threads():
+    await anyio.sleep(0.001)
+    return [wrapper_thread.get(), threading.get_ident()]
+
+
+@remote
+@recording
+async def call() -> list[int]:
+    return await threads()
+
+
+@remote
+@recording
+async def stream() -> AsyncIterator[int]:
+    for thread in await threads():
+        yield thread
+
+
+@remote
+async def batched(number: int) -> list[int]: ...
+
+
+@recording
+async def run_batch(numbers):
+    return [await threads()] * len(numbers)
+
+
+async def check_threads():
+    async with open_memory_nodes("a@h") as (node,), anyio.create_task_group() as tasks:
+        await tasks.start(node.serve, call, stream, batched.implement(run_batch, batch=4))
+        for _ in range(3):  # Later calls may take a faster path.
+            results = [await node.run(call), await read(node, stream), await node.run(batched, 1)]
+            for of_wrapper, of_function in results:
+                assert of_wrapper != of_function == threading.get_ident()
+        tasks.cancel_scope.cancel()
+
+
+async def test_threads_and_context_on_trio():
+    await check_threads()
+
+
+@in_loop
+async def test_threads_and_context_on_asyncio():
+    await check_threads()
+
+
+async def test_a_hundred_calls_wait_concurrently():
+    arrived = []
+    is_full = trio.Event()
+
+    @remote
+    @recording
+    async def meet(number: int) -> None:
+        arrived.append(number)
+        if len(arrived) == 100:
+            is_full.set()
+        await is_full.wait()
+
+    async with open_cluster(meet) as (caller, _), trio.open_nursery() as nursery:
+        for number in range(100):
+            nursery.start_soon(caller.run, meet, number)
+    assert sorted(arrived) == list(range(100))
+
+
+async def test_cancellation_reaches_the_function():
+    started, ended = trio.Event(), trio.Event()
+
+    @remote
+    @recording
+    async def wait() -> None:
+        started.set()
+        try:
+            await trio.sleep_forever()
+        finally:
+            ended.set()
+
+    async with open_cluster(wait) as (caller, _):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(caller.run, wait)
+            await started.wait()
+            nursery.cancel_scope.cancel()
+        await ended.wait()
+
+
+async def double(number: int) -> int:
+    return 2 * number
+
+
+class Later:
+    def __init__(self, number):
+        self._number = number
+
+    def __await__(self):
+        return double(self._number).__await__()
+
+
+@pytest.mark.parametrize("body", [Later, lambda number: 2 * number], ids=["awaitable", "value"])
+async def test_wrapper_need_not_return_a_coroutine(body):
+    function = remote(functools.wraps(double)(lambda number: body(number)))
+    async with open_cluster(function) as (caller, _):
+        assert await caller.run(function, 21) == 42
+
+
+async def test_wrapper_may_collect_a_stream():
+    async def collect(items):
+        return [item async for item in items]
+
+    async def numbers() -> AsyncIterator[int]:
+        yield 1
+
+    function = remote(functools.wraps(numbers)(lambda: asyncio.run(collect(numbers()))))
+    async with open_cluster(function) as (caller, _):
+        assert await read(caller, function) == [1]
+
+
+async def test_stream_wrapper_that_uses_the_loop_gets_advice():
+    async def numbers() -> AsyncIterator[int]:
+        yield 1
+
+    function = remote(functools.wraps(numbers)(lambda: trio.current_time() and numbers()))
+    async with open_cluster(function) as (caller, _):
+        with pytest.raises(RemoteError, match=r"wrapper around .* define it with `async def`"):
+            await read(caller, function)
+
+
+@remote(in_process=True)
+@blocking
+async def finished_in_process() -> int:
+    return 42
+
+
+@remote(in_process=True)
+@recording
+async def unfinished_in_process() -> int:
+    return 42
+
+
+@pytest.mark.slow
+async def test_wrapper_in_a_process_must_finish_the_call():
+    async with open_cluster(finished_in_process, unfinished_in_process) as (caller, _):
+        assert await caller.run(finished_in_process) == 42
+        with pytest.raises(RemoteError, match="in_process=True needs a plain function"):
+            await caller.run(unfinished_in_process)
