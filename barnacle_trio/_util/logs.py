@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 import trio
 
 from .containers import BoundedDict
-from .workarounds.asyncio_advice import add_asyncio_advice
 
 # Pass this as ``extra`` when a log line duplicates an event, so that the command can filter it out.
 # The underscore keeps the field out of JSON logs and Sentry's events.
@@ -168,12 +167,7 @@ def error_kind(error: BaseException) -> tuple[object, ...]:
     """Return a value that is equal for exceptions of one type that passed through the same lines.
 
     The innermost line alone would not do, since different bugs often fail in the same library.
-
-    Every logged crash passes through here, so this also explains the errors of asyncio code that
-    was run on Trio.
     """
-    add_asyncio_advice(error)
-
     frames = traceback.walk_tb(error.__traceback__)
     lines = frozenset((frame.f_code.co_filename, line) for frame, line in frames)
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
