@@ -6,6 +6,7 @@ a facade over these parts, and `drain.py` has the steps by which a node leaves.
 
 =====================  ======================================================================
 the settings           `precedence.py` chooses among the arguments, variables and flags
+the arguments          `settings.py` completes those of `open_node` from these sources
 the variables          `name_variable.py`, `tls_variables.py`
 the flags of ``erl``   `erl_flags.py` splits them; `options.py` interprets them
 the status             `status.py` collects it; `status_service.py` exchanges it with peers
