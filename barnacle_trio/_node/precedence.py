@@ -115,7 +115,7 @@ async def choose_tls(argument: TlsOptions | None, options: NodeOptions) -> TlsOp
 
     if optfile is not None:
         # Imported here because most nodes do not use TLS.
-        from barnacle_trio.distribution._connections.tls_options import read_optfile
+        from barnacle_trio.distribution._connections.tls_optfile import read_optfile
 
         return await trio.to_thread.run_sync(read_optfile, optfile)
 

@@ -16,7 +16,7 @@ from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._names import NodeName
 from barnacle_trio._node import options as _options
 from barnacle_trio._node.options import NodeOptions
-from barnacle_trio.distribution._connections.tls_options import parse_terms
+from barnacle_trio.distribution._connections.erlang_terms import parse_terms
 from barnacle_trio.distribution._protocol.frames import (
     MANDATORY_FLAGS,
     Flag,

@@ -10,7 +10,7 @@ import pytest
 import trustme
 
 from barnacle_trio import Atom, ConfigurationError, NodeOptions, TlsOptions, open_node
-from barnacle_trio.distribution._connections import tls_options
+from barnacle_trio.distribution._connections import erlang_terms, tls_optfile
 from tests.support.beam import COOKIE, unique
 from tests.support.tls_lab import SERVER_AUTH, Lab, open_tls_pair
 
@@ -32,27 +32,27 @@ INVALID_TERMS = [
     "a", "a b.", "[a.", "[a,].", "[,a].", "{a;b}.", "[a}.", "]", "].", ".", '"open.', "'open.",
     "Variable.", "1.5.", "16#ff.", "1abc.", "#{a => 1}.", "[a|b].", "fun x:y/1.", "<<1,2>>.",
     "$a.", '"a" "b".', "\x00.", "'" + "x" * 300 + "'.", "9" * 10_000 + ".",
-    "[" * (tls_options.MAX_TERM_DEPTH + 2) + "]" * (tls_options.MAX_TERM_DEPTH + 2) + ".",
+    "[" * (erlang_terms.MAX_TERM_DEPTH + 2) + "]" * (erlang_terms.MAX_TERM_DEPTH + 2) + ".",
     "[" * 100_000,
 ]  # fmt: skip
 
 
 def test_parse_terms():
     for text, expected in VALID_TERMS.items():
-        assert tls_options.parse_terms(text) == expected
+        assert erlang_terms.parse_terms(text) == expected
 
 
 def test_invalid_terms():
     for text in INVALID_TERMS:
         with pytest.raises(ValueError):  # noqa: PT011 - the messages vary
-            tls_options.parse_terms(text)
+            erlang_terms.parse_terms(text)
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_syntax_error_gives_line_only(newline):
     text = newline.join(['[{a, "x"},', " % no", " {password, Sesame}]."])
     with pytest.raises(ValueError, match="line 3: ") as caught:
-        tls_options.parse_terms(text)
+        erlang_terms.parse_terms(text)
     assert "esame" not in str(caught.value)
 
 
@@ -90,7 +90,7 @@ FILES = {
 
 @pytest.mark.parametrize("text", FILES)
 def test_supported_files(text):
-    assert tls_options.parse_optfile(text) == FILES[text]
+    assert tls_optfile.parse_optfile(text) == FILES[text]
 
 
 @pytest.mark.parametrize(
@@ -120,14 +120,14 @@ def test_supported_files(text):
 )
 def test_unsupported_files(text, message):
     with pytest.raises(ValueError, match=message):
-        tls_options.parse_optfile(text)
+        tls_optfile.parse_optfile(text)
 
 
 def test_error_names_file_but_no_values(tmp_path):
     path = tmp_path / "ssl.conf"
     path.write_text('[{server, [{password, {"open sesame"}}]}].')
     with pytest.raises(ConfigurationError, match=r"ssl\.conf: .*TlsOptions") as caught:
-        tls_options.read_optfile(path)
+        tls_optfile.read_optfile(path)
     assert "sesame" not in str(caught.value)
 
 
@@ -136,7 +136,7 @@ def test_line_endings(tmp_path, newline):
     path = tmp_path / "ssl.conf"
     text = next(iter(FILES))
     path.write_bytes(f"% ours\n{text}\n\n".replace("\n", newline).encode())
-    assert tls_options.read_optfile(path) == FILES[text]
+    assert tls_optfile.read_optfile(path) == FILES[text]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_line_endings(tmp_path, newline):
         ("[]. % \u00e9".encode("latin-1"), "not UTF-8"),
         ("[].".encode("utf-16"), "save the file as UTF-8"),
         ("[].".encode("utf-16-le"), "save the file as UTF-8"),
-        (b" " * (tls_options.MAX_OPTFILE_BYTES + 1), "longer than"),
+        (b" " * (tls_optfile.MAX_OPTFILE_BYTES + 1), "longer than"),
     ],
 )
 def test_unreadable_file(tmp_path, data, message):
@@ -154,14 +154,14 @@ def test_unreadable_file(tmp_path, data, message):
     if data is not None:
         path.write_bytes(data)
     with pytest.raises(ConfigurationError, match=message):
-        tls_options.read_optfile(path)
+        tls_optfile.read_optfile(path)
 
 
 def test_file_with_byte_order_mark_and_crlf(tmp_path):
     path = tmp_path / "ssl.conf"
     text = '[{server, [{certfile, "c.pem"}]}, % ours\n {client, [{verify, verify_none}]}].\n'
     path.write_text(text, "utf-8-sig", newline="\r\n")
-    assert tls_options.read_optfile(path).cert == "c.pem"
+    assert tls_optfile.read_optfile(path).cert == "c.pem"
 
 
 async def test_tls_argument_overrides_file(monkeypatch, tmp_path):
