@@ -63,7 +63,7 @@ def complete_strategy(context: CompletionContext) -> dict[str, str]:
         nodes = _node_names(typed) if takes_nodes else []
         return {f"{name}:{','.join([*earlier, node])}": "" for node in nodes}
 
-    candidates = {}
+    candidates: dict[str, str] = {}
     for name, kind in KINDS.items():
         if kind.form.startswith(f"{name}:"):
             # A shell adds a space after a single candidate, but not after the common part of two.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from functools import cache
 
 
 def all_loggers() -> dict[str, logging.Logger]:
@@ -27,13 +26,9 @@ def keep_loggers_enabled(package: str) -> None:
     """
     for name, logger in all_loggers().items():
         if name.partition(".")[0] == package and not isinstance(logger, _NeverDisabled):
-            logger.__class__ = _never_disabled(type(logger))
+            cls = type(logger)  # The program may have called `logging.setLoggerClass`.
+            logger.__class__ = type(cls.__name__, (_NeverDisabled, cls), {})
 
 
 class _NeverDisabled:
     disabled = property(lambda _self: False, lambda _self, _value: None)
-
-
-@cache
-def _never_disabled(cls: type[logging.Logger]) -> type[logging.Logger]:
-    return type(cls.__name__, (_NeverDisabled, cls), {})
