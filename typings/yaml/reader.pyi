@@ -1,0 +1,3 @@
+from . import YAMLError
+
+class ReaderError(YAMLError): ...
