@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 import weakref
@@ -16,9 +15,8 @@ import trio
 
 from barnacle_trio._execution.failure import is_logging_failure
 from barnacle_trio._execution.process_pool import INITIALIZERS
+from barnacle_trio._execution.running import current_call
 from barnacle_trio._util.environment import read_variable
-
-logger = logging.getLogger("barnacle_trio.cli")
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 _CACHE_ATTRIBUTES = ("default_timeout", "key_func", "key_prefix", "version")
@@ -149,45 +147,31 @@ def _has_settings() -> bool:
     return bool(settings.configured)
 
 
-def report_use_in_loop() -> None:
-    """Log an error when Trio's thread uses a database. Django's own guard detects only asyncio."""
+def refuse_use_in_loop() -> None:
+    """Make the queries of async functions fail on Trio. Django's own guard detects only asyncio."""
     from django.db import connections
     from django.db.backends.signals import connection_created
 
-    has_logged = False
-
-    def check() -> None:
-        nonlocal has_logged
-        if trio.lowlevel.in_trio_task() and not has_logged and not is_logging_failure.get():
-            has_logged = True  # First, because logging may run further queries.
-            _log_use_in_loop()
-
-    def on_connection(connection: Any, **_details: object) -> None:
-        check()
-        # Sentry shows a failed call's local variables, and the repr of a model may run a query.
-        # If that connection stayed open, a function's later use of it would go unnoticed.
-        if trio.lowlevel.in_trio_task() and is_logging_failure.get():
-            trio.lowlevel.current_trio_token().run_sync_soon(_close_if_idle, connection)
-
-    def on_query(execute: Callable[..., Any], *args: Any) -> Any:
-        check()
-        return execute(*args)
-
-    connection_created.connect(on_connection, weak=False)
+    connection_created.connect(_add_guard)
     if _has_settings():
         for connection in connections.all(initialized_only=True):  # An import may have opened one.
-            connection.execute_wrappers.append(on_query)
+            _add_guard(connection)
 
 
-def _close_if_idle(connection: Any) -> None:
-    if not connection.in_atomic_block:
-        _close_all([connection])
+def _add_guard(connection: Any, **_details: object) -> None:
+    if trio.lowlevel.in_trio_task() and _guard_query not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _guard_query)  # Django removes wrappers at the end.
 
 
-def _log_use_in_loop() -> None:
-    logger.error(
-        "an async function uses Django's database connection in the event loop's thread. All async "
-        "calls share that connection, so one call's rollback can erase another's writes. Use the "
-        "ORM in a plain `def`, or use its async methods with --loop asyncio",
-        stack_info=True,
-    )
+def _guard_query(execute: Callable[..., Any], *args: Any) -> Any:
+    from django.core.exceptions import SynchronousOnlyOperation
+
+    # A log handler may run queries too, as Sentry's does for the repr of a model.
+    is_from_function = current_call.get() is not None and not is_logging_failure.get()
+    if is_from_function and read_variable("DJANGO_ALLOW_ASYNC_UNSAFE") is None:
+        raise SynchronousOnlyOperation(
+            "an async function cannot use Django's database connection. All async calls share that "
+            "connection, so one call's rollback could erase another's writes. Use the ORM in a "
+            "plain `def`, or use its async methods with --loop asyncio"
+        )
+    return execute(*args)

@@ -250,9 +250,37 @@ async def test_module_sets_django_up_and_uses_it_in_the_loop(server, tmp_path, a
     async with serving("shop", env=environ(CONN_MAX_AGE="0"), cwd=tmp_path) as worker:
         assert [await output("call", "was_open") for _ in range(2)] == ["false\n"] * 2
         assert worker.err == ""
-        await output("call", "in_loop")
-        await output("call", "in_loop")
-        assert (await worker.end()).err.count("All async calls share that connection") == 1
+        for _ in range(2):
+            assert "All async calls share that" in (await barnacle("call", "in_loop")).err
+
+
+async def test_variable_of_django_allows_queries_in_the_loop(server, tmp_path):
+    (tmp_path / "shop.py").write_text(OWN_SETUP)
+    await server.ensure_running()
+    env = environ(CONN_MAX_AGE="0", DJANGO_ALLOW_ASYNC_UNSAFE="1")
+    async with serving("shop", env=env, cwd=tmp_path):
+        assert await output("call", "in_loop") == "null\n"
+
+
+LIFESPAN_WITH_QUERY = f"""{OWN_SETUP}
+from contextlib import asynccontextmanager
+
+@asynccontextmanager
+async def lifespan():
+    yield
+    await in_loop()
+    print("cleaned up")
+"""
+
+
+async def test_lifespan_may_query_in_the_loop(server, tmp_path):
+    (tmp_path / "shop.py").write_text(LIFESPAN_WITH_QUERY)
+    await server.ensure_running()
+    options = ("--lifespan", "shop:lifespan")
+    async with serving("shop", *options, env=environ(CONN_MAX_AGE="0"), cwd=tmp_path) as worker:
+        result = await worker.end()
+    assert result.code == 0, result
+    assert "cleaned up" in result.out
 
 
 WITH_SENTRY = f"""{OWN_SETUP}
@@ -294,11 +322,9 @@ async def test_query_for_a_sentry_event_is_not_blamed_on_a_function(server, tmp_
     async with serving("shop", env=environ(CONN_MAX_AGE="600"), cwd=tmp_path) as worker:
         assert "no address" in (await barnacle("call", "ship")).err
         assert "All async calls" not in worker.err
-        await output("call", "ship_in_loop")
+        assert "All async calls" in (await barnacle("call", "ship_in_loop")).err
         result = await worker.end()
-    failure, use_in_loop = re.findall("event: (.*)", result.out)
-    assert "a call failed" in failure
-    assert "All async calls" in use_in_loop
+    assert len(re.findall("event: .*a call failed", result.out)) == 2
 
 
 DJANGO_WARNING = f"""{OWN_SETUP}
