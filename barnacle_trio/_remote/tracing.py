@@ -6,7 +6,6 @@ OpenTelemetry is used only if the program has imported it and has set a tracer p
 from __future__ import annotations
 
 import sys
-from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -141,13 +140,26 @@ def _worker_attributes(node: str) -> dict[str, str]:
     return {"barnacle.worker": str(node), "server.address": node.partition("@")[2]}
 
 
+# The latest provider and its tracer. A provider need not be hashable, and Logfire's is not.
+_cached_tracer: tuple[TracerProvider | None, Tracer | None] = (None, None)
+
+
 def _find_tracer() -> Tracer | None:
+    global _cached_tracer
+
     # The attribute is missing while another thread is still importing the module.
     get_provider = getattr(sys.modules.get("opentelemetry.trace"), "get_tracer_provider", None)
-    return None if get_provider is None else _tracer_of(get_provider())
+    if get_provider is None:
+        return None
+
+    provider = get_provider()
+    cached_provider, tracer = _cached_tracer
+    if provider is not cached_provider:
+        tracer = _tracer_of(provider)
+        _cached_tracer = (provider, tracer)
+    return tracer
 
 
-@lru_cache(maxsize=1)
 def _tracer_of(provider: TracerProvider) -> Tracer | None:
     from opentelemetry import trace
 

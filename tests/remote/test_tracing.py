@@ -261,3 +261,9 @@ async def test_each_call_of_a_batch_has_its_own_spans(recorder):
     failed = [span for span in recorder.exporter.get_finished_spans() if not span.status.is_ok]
     assert len(failed) == 2
     assert failed[0].context.trace_id == failed[1].context.trace_id
+
+
+def test_provider_need_not_be_hashable(recorder, monkeypatch):
+    monkeypatch.setattr(TracerProvider, "__hash__", None)
+    start_client_span("nap", {}).span.end()
+    assert recorder.paths() == ["client nap"]
