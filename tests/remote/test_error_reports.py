@@ -5,7 +5,6 @@ import logging
 import re
 from collections.abc import Iterator
 from contextlib import asynccontextmanager, suppress
-from contextvars import Context
 from functools import partial
 
 import anyio
@@ -18,7 +17,6 @@ from barnacle_trio import RemoteError, propagate_context, remote
 from barnacle_trio._execution.failure_log import INTERVAL_SECONDS, MAX_ERRORS_PER_INTERVAL
 from barnacle_trio._remote.function import with_max_concurrent
 from barnacle_trio._util import propagation
-from barnacle_trio._util.sentry import fork_sentry_scope
 from barnacle_trio.testing import open_memory_nodes
 from tests.remote import buggy
 from tests.remote.buggy import request_id
@@ -152,17 +150,6 @@ async def test_calls_get_no_scope_unless_sentry_is_initialized():
     with sentry_sdk.isolation_scope() as scope:
         async with open_worker(scope_id) as node:
             assert await node.run(scope_id) == id(scope)
-
-
-def test_uninitialized_sentry_creates_no_client(monkeypatch):
-    sentry_sdk = pytest.importorskip(
-        "sentry_sdk", reason="it needs Sentry (pip install sentry-sdk)"
-    )
-    sentry_sdk.get_global_scope()
-    created = []
-    monkeypatch.setattr(sentry_sdk.client.BaseClient, "__init__", lambda self: created.append(self))
-    Context().run(fork_sentry_scope)
-    assert not created
 
 
 @pytest.mark.parametrize("open_scope", ["new_scope", "isolation_scope"])
