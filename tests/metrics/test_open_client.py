@@ -133,7 +133,8 @@ def test_short_flush_exports_the_last_measurement(is_idle, client, blocked_loop)
 
 def test_short_flushes_share_one_wait(client, telemetry, blocked_loop, requests, monkeypatch):
     monkeypatch.setattr(node_metrics, "READ_TIMEOUT", 0.003)
-    [writer] = _otel._instruments[telemetry.provider.get_meter("app")]._writers
+    _meter, instruments = _otel._instruments.find(telemetry.provider.get_meter("app"))
+    [writer] = instruments._writers
     for _ in range(2):
         requests.clear()
         with blocked_loop():

@@ -116,3 +116,23 @@ async def test_second_node_takes_over_when_first_closes(autojump_clock):
             assert telemetry.failed_dials() == 0
 
         assert telemetry.failed_dials() == 1
+
+
+async def test_meters_of_two_providers_stay_apart(autojump_clock):
+    old, new = Telemetry(), Telemetry()
+    async with open_node() as node:
+        old.observe(node)
+        await fail_to_dial(node)
+
+    async with open_node() as node:
+        await fail_to_dial(node)
+        await fail_to_dial(node)
+        new.observe(node)
+        assert (old.failed_dials(), new.failed_dials()) == (1, 2)
+
+
+@pytest.mark.parametrize("order", ["abc", "cab"])
+def test_export_may_read_the_instruments_in_any_order(order):
+    instruments = _otel._Instruments()
+    instruments.names.update("abc")
+    assert [instruments._starts_export(name) for name in 2 * order] == 2 * [True, False, False]
