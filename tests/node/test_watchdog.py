@@ -4,6 +4,7 @@ import asyncio
 import copy
 import gc
 import importlib
+import itertools
 import sys
 import threading
 import time
@@ -11,12 +12,14 @@ import weakref
 from contextlib import asynccontextmanager
 from functools import partial
 from socket import SO_SNDBUF, SOL_SOCKET
+from unittest import mock
 
 import pytest
 import trio
 
 from barnacle_trio import ProcessDown, open_node
 from barnacle_trio._node import watchdog
+from barnacle_trio._util.real_clock import RealClock
 from tests.support.beam import COOKIE, unique
 from tests.support.cluster_lab import open_nodes
 from tests.support.process import WAIT_TIMEOUT, run_program, until
@@ -149,8 +152,74 @@ async def test_closed_node_is_freed(monkeypatch):
     await until(partial(is_freed, await run_node()))
 
 
+def check_times(intervals=1):
+    """Return the times of many checks during a stall."""
+    start = RealClock.now() + 10
+    return [start + step * intervals * watchdog.CHECK_INTERVAL for step in range(50)]
+
+
 def report_stall(monitor):
-    monitor.check(time.monotonic() + 10)
+    for now in check_times():
+        monitor.check(now)
+
+
+async def test_short_calls_are_not_blamed(caplog):
+    monitor = watchdog.LoopMonitor("a@h", [])
+
+    def innocent(now):
+        monitor.check(now)
+
+    def crawl():
+        for now in check_times():
+            innocent(now)
+
+    crawl()
+    unknown, named = caplog.messages
+    assert "lack of CPU time" in unknown
+    assert ".crawl (" in named
+    assert "innocent" not in named
+
+
+async def test_function_that_waits_for_a_cpu_is_not_blamed(caplog, monkeypatch):
+    waits = itertools.count(step=0.99 * watchdog.CHECK_INTERVAL)
+    monkeypatch.setattr(watchdog, "seconds_waiting_for_cpu", lambda _thread: next(waits))
+    monitor = watchdog.LoopMonitor("a@h", [])
+    report_stall(monitor)
+    assert len(caplog.messages) == 1
+    assert "lack of CPU time" in monitor.record_pass().location
+
+
+@pytest.mark.parametrize("cpu_seconds", [0.001, 0.3], ids=["paused", "holding the GIL"])
+async def test_only_cpu_time_counts_while_the_watchdog_is_late(cpu_seconds, monkeypatch):
+    monkeypatch.setattr(time, "process_time", itertools.count(step=cpu_seconds).__next__)
+    monitor = watchdog.LoopMonitor("a@h", [])
+    for now in check_times(intervals=3):
+        monitor.check(now)
+    assert ("lack of CPU time" in monitor.record_pass().location) == (cpu_seconds < 0.1)
+
+
+async def test_sampled_frames_are_freed_after_the_stall():
+    monitor = watchdog.LoopMonitor("a@h", [])
+
+    def stall():
+        local = threading.Event()
+        report_stall(monitor)
+        return weakref.ref(local)
+
+    reference = stall()
+    monitor.record_pass()
+    gc.collect()
+    assert reference() is None
+
+
+async def test_watchdog_does_not_call_a_mock_of_sleep(monkeypatch):
+    checks = []
+    monkeypatch.setattr(watchdog.LoopMonitor, "check", lambda _monitor, now: checks.append(now))
+    async with open_node(unique("py"), cookie=COOKIE):
+        with mock.patch("time.sleep") as sleep:
+            checks.clear()
+            await until(lambda: len(checks) > 2)
+    sleep.assert_not_called()
 
 
 async def test_user_function_is_named_behind_library_frames(caplog):
@@ -179,11 +248,14 @@ async def test_importing_function_is_named(caplog, tmp_path, monkeypatch):
 
 
 FIRST_STALL = """
-import sys, time
+import sys
 from barnacle_trio._node import watchdog
 
 def block(depth):
-    return block(depth - 1) if depth else monitor.check(time.monotonic() + 10)
+    if depth:
+        return block(depth - 1)
+    for step in range(50):
+        monitor.check(watchdog.RealClock.now() + 10 + step * watchdog.CHECK_INTERVAL)
 
 monitor = watchdog.LoopMonitor("a@h", [])
 modules = set(sys.modules)
@@ -213,4 +285,4 @@ def test_line_that_runs_the_loop_is_not_blamed(caplog, loop):
         trio.run(main, trio.to_thread.run_sync)
     else:
         asyncio.run(main(asyncio.to_thread))
-    assert "blocked by a library or a lack of CPU time" in caplog.messages[-1]
+    assert "a library or a lack of CPU time" in caplog.messages[-1]
