@@ -9,8 +9,8 @@ a Trio task       `task_executor.py`      `shared_tasks.py`, `disposable_task.py
 an asyncio task   `asyncio_executor.py`
 a thread          `thread_executor.py`    `thread_pool.py`
 a worker process  `process_executor.py`   `process_pool.py`, `process_submission.py`,
-                                          `journal.py`, `log_forwarding.py`; the worker process
-                                          itself runs `worker_main.py`
+                                          `journal.py`, `log_forwarding.py`, `busy_threads.py`;
+                                          the worker process itself runs `worker_main.py`
 ================  ======================  ====================================================
 
 `containment.py` keeps an exception within its call, where it becomes a `Failure` (`failure.py`).

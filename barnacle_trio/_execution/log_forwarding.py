@@ -6,6 +6,7 @@ import logging
 import os
 import pickle  # noqa: TID251 - only the records of this program's processes are read
 import secrets
+import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from contextvars import copy_context
@@ -138,9 +139,10 @@ async def _listen(stack: ExitStack) -> tuple[LogAddress, trio.SocketListener]:
 
     directory = stack.enter_context(TemporaryDirectory(prefix="barnacle-", dir=parent))
     path = str(Path(directory, "log"))
-    server = stack.enter_context(trio.socket.socket(UNIX_FAMILY))
-    await server.bind(path)
-    server.listen()
+    unix_socket = stack.enter_context(socket.socket(UNIX_FAMILY))
+    unix_socket.bind(path)  # Trio's `bind` would wait for a thread, and all may be in use.
+    unix_socket.listen()
+    server = stack.enter_context(trio.socket.from_stdlib_socket(unix_socket))
     return LogAddress(path), trio.SocketListener(server)
 
 
