@@ -27,6 +27,7 @@ from .evaluation import (
     map_arguments,
     own_annotations,
 )
+from .frozen_time import is_frozen, unfrozen
 
 _Metadata: TypeAlias = tuple[Any, ...]
 
@@ -115,6 +116,8 @@ def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
         inner, metadata = get_args(annotation)[0], get_args(annotation)[1:] + metadata
     elif _is_pydantic_name(annotation, PYDANTIC_MARKERS):
         inner, metadata = PYDANTIC_MARKERS[annotation.__name__], (annotation, *metadata)
+    elif is_frozen(annotation):
+        inner = unfrozen(annotation)
     elif _is_pydantic_name(annotation, {"JsonValue"}):
         inner = Any
     elif isinstance(annotation, NewType):

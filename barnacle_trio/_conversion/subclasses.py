@@ -10,6 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from .errors import wrong_class
+from .frozen_time import unfrozen
 
 # These return an instance of exactly the class. `str(value)` would call the subclass's method.
 _COPIES: dict[type, Callable[[Any], Any]] = {
@@ -24,8 +25,8 @@ _COPIES: dict[type, Callable[[Any], Any]] = {
     set: set,
     frozenset: frozenset,
     dict: lambda value: dict(value.items()),
-    datetime: lambda value: datetime.combine(value.date(), value.timetz()),
-    date: lambda value: date(value.year, value.month, value.day),
+    unfrozen(datetime): lambda value: datetime.combine(value.date(), value.timetz()),
+    unfrozen(date): lambda value: date(value.year, value.month, value.day),
     time: lambda value: datetime.combine(date.min, value).timetz(),
     timedelta: lambda value: timedelta(value.days, value.seconds, value.microseconds),
 }
