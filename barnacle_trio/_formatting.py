@@ -9,9 +9,14 @@ from itertools import accumulate, islice
 _GAP = " [...] "
 
 
+def as_text(value: object) -> str:
+    """Like `str`, but bytes cause no `BytesWarning` under ``python -b``."""
+    return repr(value) if isinstance(value, bytes | bytearray) else str(value)
+
+
 def shorten(value: object, limit: int = 80) -> str:
     """Quote, escape and truncate a string from a peer or a user, so that it fits in a log line."""
-    text = value if isinstance(value, str) else str(value)
+    text = value if isinstance(value, str) else as_text(value)
     prefix = text[:limit]
 
     if not prefix.isascii() or not prefix.isprintable():
