@@ -11,11 +11,16 @@ from typing import Any, TypeVar
 
 import trio
 
+from barnacle_trio._platform.processes import after_fork_in_child
 from barnacle_trio._util.user_code import proxied_task
 from ._signals import defer_interrupts
 from ._trio_run import TrioRun
 
 _T = TypeVar("_T")
+
+# A cancellation repeats itself if it hits this many further waits in a row. One is not enough,
+# because a timeout can expire just after a task was cancelled.
+REPEATED_CANCELLATIONS = 3
 
 
 class StatusRelay:
@@ -51,7 +56,7 @@ class GuestRun:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
-        self._thread_id = get_ident()
+        self._thread_id: int | None = get_ident()
         self.user_count = 0
         self.is_ending = False
         self.ready: asyncio.Future[None] = loop.create_future()  # done once tasks can be started
@@ -59,7 +64,7 @@ class GuestRun:
 
         # Read the handlers first, because Trio may replace the one for SIGINT.
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-        self._token = TrioRun.attach(loop, self._main, self._on_end).token
+        self._run = TrioRun.attach(loop, self._main, self._on_end)
         self._signal_restorers = [
             defer_interrupts(loop, number, handler) for number, handler in handlers.items()
         ]
@@ -73,15 +78,22 @@ class GuestRun:
         for restore in self._signal_restorers:
             restore()
         self.ended.set_result(error)
+        if not self.ready.done():  # Trio has crashed as it started.
+            self.ready.set_exception(error or _closed_error())
 
     async def end(self) -> None:
         """Stop the guest run and wait for it to end, even if the caller is cancelled."""
         self.is_ending = True
         await wait_uncancellable(self.ready, already_cancelled=True)
-        self.cancel(self._nursery.cancel_scope)
+        if not self.ended.done():
+            self.cancel(self._nursery.cancel_scope)
         await wait_uncancellable(self.ended)
         if (error := self.ended.result()) is not None:
             raise error
+
+    def forget_thread(self) -> None:
+        """Make `check_loop` fail from now on, as it must in a forked child."""
+        self._thread_id = None
 
     def is_current_thread(self) -> bool:
         return get_ident() == self._thread_id
@@ -96,6 +108,7 @@ class GuestRun:
 
         is_same_thread = self.is_current_thread()
         if not is_same_thread or (is_async and asyncio.get_running_loop() is not self.loop):
+            self._run.check_process()
             raise RuntimeError(
                 "this object belongs to another asyncio loop, so the call was not made. In a "
                 "plain function that the node serves, use blocking.current_client(). Elsewhere, "
@@ -134,7 +147,7 @@ class GuestRun:
 
     def cancel(self, scope: trio.CancelScope) -> None:
         with suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(scope.cancel)
+            self._run.token.run_sync_soon(scope.cancel)
 
     async def call(
         self,
@@ -204,7 +217,37 @@ async def wait_uncancellable(
         raise cancelled
 
 
+async def wait_and_raise_single_cancellation(future: asyncio.Future[Any]) -> None:
+    """Like `wait_uncancellable`, but leave a cancellation that repeats itself to the next wait.
+
+    AnyIO cancels every wait, so its cancellation cannot be lost. Raising it here would only skip
+    the code that follows ``await generator.aclose()``. A cancellation of asyncio comes only once.
+    It must not be postponed either, because the next wait is usually cleanup code.
+    """
+    try:
+        await wait_uncancellable(future)
+    except asyncio.CancelledError:
+        if not await _is_every_wait_cancelled():
+            raise
+
+
+async def _is_every_wait_cancelled() -> bool:
+    for _ in range(REPEATED_CANCELLATIONS):
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
+            return False
+    return True
+
+
 _guests: dict[asyncio.AbstractEventLoop, GuestRun] = {}
+
+
+def _disable_inherited_guests() -> None:
+    for guest in _guests.values():
+        guest.forget_thread()
+
+
+after_fork_in_child(_disable_inherited_guests)
 
 
 @asynccontextmanager

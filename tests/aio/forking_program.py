@@ -1,13 +1,11 @@
 """An asyncio program whose child process calls a worker.
 
-Arguments: the worker's name, the start method, the child's client ("aio" or "blocking"), and
-whether the parent's block is "open" or "closed" when the child starts.
+Arguments: the worker's name, the start method, the child's client ("aio", "blocking" or the
+"inherited" node), and whether the parent's block is "open" or "closed" when the child starts.
 """
 
 import asyncio
-import logging
 import multiprocessing
-import os
 import signal
 import sys
 
@@ -15,19 +13,12 @@ from barnacle_trio import aio, blocking, epmd, remote
 
 CHILD_TIMEOUT = 30  # seconds
 
+parents_nodes = []
+
 
 @remote(name="answer")
 async def answer() -> int:
     return 42
-
-
-class ExitOnWarning(logging.Handler):
-    """Ends the child at the warning for a fork, because it would usually hang afterwards."""
-
-    def emit(self, record):
-        if "fork" in record.getMessage():
-            print(record.levelname, record.getMessage(), flush=True)
-            os._exit(0)
 
 
 async def call_with_aio(worker):
@@ -37,12 +28,16 @@ async def call_with_aio(worker):
 
 def child(worker, client_kind):
     signal.alarm(CHILD_TIMEOUT)  # This ends a hung child even if its parent was killed.
-    logging.getLogger("barnacle_trio").addHandler(ExitOnWarning())
-    if client_kind == "aio":
-        print(asyncio.run(call_with_aio(worker)))
-    else:
-        with blocking.Client(epmd([worker])) as client:
-            print(client.run(answer))
+    try:
+        if client_kind == "aio":
+            print(asyncio.run(call_with_aio(worker)))
+        elif client_kind == "inherited":
+            parents_nodes[0].send_nowait(("box", worker), 1)
+        else:
+            with blocking.Client(epmd([worker])) as client:
+                print(client.run(answer))
+    except RuntimeError as error:
+        print(error)
 
 
 async def main(worker, start_method, client_kind, block):
@@ -50,6 +45,7 @@ async def main(worker, start_method, client_kind, block):
     process = context.Process(target=child, args=(worker, client_kind))
     async with aio.open_client_node(epmd([worker])) as node:
         await node.run(answer)
+        parents_nodes.append(node)
         if block == "open":
             process.start()
             await asyncio.to_thread(process.join)

@@ -1,4 +1,4 @@
-"""A child that was forked from an open `aio` block is warned when it uses `aio`."""
+"""A child that was forked from an open `aio` block cannot use `aio`."""
 
 import sys
 
@@ -18,13 +18,13 @@ async def child_output(node, nursery, *arguments):
     async with run_program(*command, env=environ()) as program:
         result = await program.end(None)
     assert result.code == 0, result
-    assert "was forked" not in result.err  # The fork itself must not cause the warning.
     return result.out
 
 
-async def test_forked_child_is_warned(node, nursery):
-    output = await child_output(node, nursery, "fork", "aio", "open")
-    assert output.startswith("WARNING this process was forked")
+@pytest.mark.parametrize("client_kind", ["aio", "inherited"])
+async def test_forked_child_raises(node, nursery, client_kind):
+    output = await child_output(node, nursery, "fork", client_kind, "open")
+    assert output.startswith("this process was forked")
     assert "multiprocessing.get_context('spawn')" in output
 
 
@@ -33,5 +33,5 @@ async def test_forked_child_is_warned(node, nursery):
     ("start_method", "client_kind", "block"),
     [("spawn", "aio", "open"), ("fork", "aio", "closed"), ("fork", "blocking", "open")],
 )
-async def test_child_works_without_a_warning(node, nursery, start_method, client_kind, block):
+async def test_child_works(node, nursery, start_method, client_kind, block):
     assert await child_output(node, nursery, start_method, client_kind, block) == "42\n"
