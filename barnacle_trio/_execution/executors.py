@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from contextlib import AbstractContextManager, closing, nullcontext
-from functools import cached_property, partial
+from functools import partial
 from inspect import isasyncgenfunction, isfunction
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from barnacle_trio._util.callables import function_name, is_async
+from barnacle_trio._util.forks import cached_property
 from barnacle_trio.etf import Atom, Limits
 from barnacle_trio.etf._encode import pre_encode
 from .executor import Encoder, Executor

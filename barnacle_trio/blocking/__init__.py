@@ -8,6 +8,9 @@
     order = cluster.run(discount, order, percent=5)
 """
 
+# A child that is forked while another thread imports a module can never import that module itself.
+# So load this now, and not at the first conversion of a value.
+from barnacle_trio._conversion import registry as _registry  # noqa: F401
 from barnacle_trio._util import exports as _exports
 from ._client import Client
 from ._current import current_client
