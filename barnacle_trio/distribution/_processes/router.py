@@ -16,6 +16,7 @@ from barnacle_trio._errors import CLOSED_BY_US_HINT, ConfigurationError
 from barnacle_trio._formatting import shorten
 from barnacle_trio._names import NodeName
 from barnacle_trio._status.model import JobState
+from barnacle_trio._util.home_thread import HomeThread
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio.distribution._connections.connection import Connection
 from barnacle_trio.distribution._protocol import control
@@ -57,6 +58,7 @@ class Processes:
         self.identifiers = identifiers
         self.signals = signals
         self.work = work
+        self.thread = HomeThread()
         self.left = False  # Whether the node was closed.
         self.jobs: dict[tuple[str, JobState], int] = defaultdict(int)  # For the node's status.
         # The outgoing calls, keyed by encoded reference. A call uses the same reference as the

@@ -145,7 +145,7 @@ async def test_send_from_thread_keeps_waiters(single_node):
         dest = ("box", single_node.name)
         nursery.start_soon(box.receive)
         await wait_all_tasks_blocked()
-        with pytest.raises(RuntimeError, match="async context"):
+        with pytest.raises(RuntimeError, match="not thread-safe"):
             await trio.to_thread.run_sync(single_node.send_nowait, dest, "apple")
         single_node.send_nowait(dest, "pear")
 
