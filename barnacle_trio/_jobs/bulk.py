@@ -14,6 +14,7 @@ import trio
 
 from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio._util.background import open_background
+from barnacle_trio._util.home_thread import HomeThread
 from barnacle_trio._util.user_code import (
     cancelled_at_yield_error,
     close_generator,
@@ -275,6 +276,7 @@ class JobResults(trio.abc.ReceiveChannel[Job[Result]]):
 
     def __init__(self, channel: trio.MemoryReceiveChannel[tuple[Job, int]], feeder: Feeder) -> None:
         self._channel = channel
+        self._thread = HomeThread()
         self._feeder = feeder
         self._last_checkpoint = -math.inf
 
@@ -285,6 +287,7 @@ class JobResults(trio.abc.ReceiveChannel[Job[Result]]):
 
     def receive_nowait(self) -> Job[Result]:
         """Return the next finished job, or raise `trio.WouldBlock`."""
+        self._thread.check()
         try:
             job, size = self._channel.receive_nowait()
         except trio.WouldBlock:
