@@ -10,6 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from barnacle_trio._errors import RemoteError
+from barnacle_trio._util.forks import first_use
 from barnacle_trio.etf import Atom
 from .protocol import TRACE
 
@@ -165,4 +166,7 @@ def _tracer_of(provider: TracerProvider) -> Tracer | None:
 
     if isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
         return None
+
+    with first_use:  # The SDK does not import this module, which every span of a call needs.
+        from opentelemetry import propagate  # noqa: F401
     return provider.get_tracer("barnacle_trio")

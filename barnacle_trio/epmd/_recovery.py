@@ -7,13 +7,13 @@ would be incomplete, and Gleam's Barnacle disconnects the nodes that a list lack
 from __future__ import annotations
 
 from collections.abc import Container
-from functools import cached_property
 from itertools import pairwise
 from typing import Final
 
 import trio
 
 from barnacle_trio._platform.processes import command_lines
+from barnacle_trio._util.forks import cached_property
 
 # Seconds in which running nodes register with a new port mapper. BEAM nodes try every 2 s. This
 # must be less than the 5 s for which clients wait for an answer.
