@@ -10,12 +10,15 @@ from collections.abc import Callable
 
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._platform.processes import after_fork_in_child
+from barnacle_trio.etf._terms import replace_atoms_lock
 
 logger = logging.getLogger("barnacle_trio.client")
 
 # The process in which a client has last started. Python's fork hooks clear this in a child.
 _started_in: list[int] = []
 after_fork_in_child(_started_in.clear)
+
+after_fork_in_child(replace_atoms_lock)  # The codec does no I/O, so it cannot register this itself.
 
 
 def check_not_finalizing() -> None:
