@@ -75,6 +75,15 @@ def within_limits(limits: Limits, function: Callable[..., T], /, *args: Any) -> 
         current_budget.reset(token)
 
 
+def without_limits(function: Callable[[Any], T], value: Any) -> T:
+    """Call ``function(value)``, and do not count the terms that it creates."""
+    token = current_budget.set(None)
+    try:
+        return function(value)
+    finally:
+        current_budget.reset(token)
+
+
 def spend_elements(count: int) -> None:
     if (budget := current_budget.get()) is not None:
         budget.elements -= count

@@ -31,10 +31,13 @@ def enum_conversion(cls: type[Enum], _resolver: Resolver) -> Conversion:
                 "rename one of them"
             )
     terms = {member.name: decoded_atom(member.name.lower()) for member in cls}
+    terms_by_id = {id(member): terms[member.name] for member in cls}  # `name` is a slow property.
     choices = cut_middle(", ".join(name.lower() for name in terms))
     value_classes = {type(member.value) for member in cls}
 
     def dump(value: Any) -> Any:
+        if (term := terms_by_id.get(id(value))) is not None:
+            return term
         if type(value) is not cls:
             is_raw = type(value) in value_classes  # Django loads such values from the database.
             advice = f"pass the member, {cls.__name__}(value)" if is_raw else ""
