@@ -6,5 +6,5 @@ dataclass, an attrs class, a pydantic model, a `NamedTuple` or a `TypedDict`.
 `api` is the entry point. `registry` finds the `base.Conversion` for an annotation, and most of the
 other modules create the conversions for one family of types. `hints` and `evaluation` read
 annotations, `constraints` checks constraints such as ``Field(le=100)``, and `budget` limits a
-term's size.
+term's size. `steps` and `columns` save function calls in the loops over fields and items.
 """

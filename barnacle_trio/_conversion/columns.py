@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 from .base import Convert
 from .budget import MIN_COUNTED_BYTES
@@ -28,8 +28,6 @@ def convert_items(
     skipped.
     """
     if type(items) is list and len(items) >= MIN_COLUMN_LENGTH:
-        if hasattr(convert, "convert_list"):  # The compiled `dump` or `load` of a record.
-            return cast("list[Any]", convert.convert_list(items))
         cls = type(items[0])
         if cls in (unchanged, USUAL_INPUTS.get(convert)) and set(map(type, items)) == {cls}:
             column = items.copy() if cls is unchanged else _convert_column(cls, items)

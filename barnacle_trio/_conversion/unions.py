@@ -15,7 +15,8 @@ from .base import MISSING, STRUCT, Conversion, Resolver, Shape, decoded_atom, is
 from .errors import ConversionError, mismatch, quote
 from .hints import is_subclass, name_of, union_members
 from .records import get_by_text_key
-from .scalars import from_numpy_scalar
+from .scalars import USUAL_INPUTS, from_numpy_scalar
+from .steps import mark_optional
 from .subclasses import built_in_base
 
 _SOME, _NONE, _OK, _ERROR = map(Atom, ("some", "none", "ok", "error"))
@@ -57,8 +58,9 @@ def _optional(name: str, other: Conversion, resolver: Resolver) -> Conversion:
     def load(term: Any) -> Any:
         return None if term is None else other.load(term)
 
-    # The loops over the fields of a record skip the call for None.
-    dump.keeps_none = load.keeps_none = True  # type: ignore[attr-defined]
+    # The term of a string or a float is never None, so it needs no check.
+    mark_optional(dump, unless_none=other.dump if other.dump in USUAL_INPUTS else dump)
+    mark_optional(load, unless_none=other.load)
     resolver.when_resolved(check_shapes)
     unchanged = other.unchanged or NoneType
     return Conversion(

@@ -23,6 +23,7 @@ from .hints import class_of, is_typed_dict
 from .pydantic_classes import is_equal, is_model, is_sqlmodel
 
 UNSET = Atom("__unset__")
+_MAX_KNOWN_FLAGS = 64  # For each model. Its instances usually have only a few combinations.
 _CONTAINERS = (list, dict, set, frozenset, tuple)
 
 
@@ -39,28 +40,44 @@ class UnsetFields:
     def __init__(self, model: Any, *, may_change_fields: bool) -> None:
         self._may_change_fields = may_change_fields
         self._is_table = is_sqlmodel(model) and hasattr(model, "__table__")
+        self._field_count = len(model.model_fields)
+        self._known_flags: dict[frozenset[str], bytes] = {}  # By the fields that are set.
         fields = {} if _reads_raw_input(model) else model.model_fields
-        self.defaults = {name: _plain_default(field) for name, field in fields.items()}
+        self.defaults = {
+            name: _plain_default(field)
+            for name, field in fields.items()
+            if may_change_fields or not _is_faster_as_input(field)
+        }
 
     def flags(self, instance: Any, names: Collection[str]) -> bytes | None:
-        """Return the flags for the fields ``names``, or None if all of them are set."""
+        """Return the flags for ``names``, in the model's order, or None if all of them are set."""
         # For a row that SQLAlchemy has loaded, pydantic regards no field as set.
         if self._is_table and sys.modules["sqlalchemy"].inspect(instance).has_identity:
             return None
-        fields_set = instance.__pydantic_fields_set__
-        flags = bytes([name not in fields_set for name in names])
-        return flags if 1 in flags else None
+        fields_set = frozenset(instance.__pydantic_fields_set__)
+        is_complete = len(names) == self._field_count
+        if is_complete and fields_set in self._known_flags:
+            return self._known_flags[fields_set]
 
-    def omit_defaults(self, values: dict[str, Any], unset: Iterable[str]) -> dict[str, Any]:
+        flags = bytes([name not in fields_set for name in names])
+        if 1 not in flags:
+            return None
+        if is_complete and len(self._known_flags) < _MAX_KNOWN_FLAGS:
+            self._known_flags[fields_set] = flags
+        return flags
+
+    def omit_defaults(self, values: dict[str, Any], unset: Iterable[str | None]) -> dict[str, Any]:
         """Remove the ``unset`` fields that have their default from the constructor's ``values``.
 
         The model's validators then see them as the sender's did. Return the other unset fields,
-        for `restore`.
+        for `restore`. In ``unset``, None stands for a field that this version of the model lacks.
         """
         others = {}
         for name in unset:
+            if name is None:
+                continue
             item, default = values[name], self.defaults.get(name, MISSING)
-            if type(item) is type(default) and item == default:
+            if item is default or (type(item) is type(default) and item == default):
                 del values[name]
             else:
                 others[name] = item
@@ -90,6 +107,15 @@ def _reads_raw_input(model: Any) -> bool:
     """
     validators = model.__pydantic_decorators__.model_validators.values()
     return model.__pydantic_custom_init__ or any(v.info.mode != "after" for v in validators)
+
+
+def _is_faster_as_input(field: Any) -> bool:
+    """Return whether a field has a default such as ``[]``, which is also a valid input.
+
+    Pydantic takes longer to copy that default than to create the rest of a small model.
+    """
+    cls = type(field.default)
+    return cls in (list, dict, set) and class_of(field.annotation) is cls and not field.metadata
 
 
 def _plain_default(field: Any) -> Any:

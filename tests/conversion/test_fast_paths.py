@@ -1,21 +1,31 @@
-"""Columns of scalars, and the compiled loops over fields, behave like the plain Python loops."""
+"""Columns of scalars, and the compiled loops, behave like the plain Python loops."""
 
+import enum
 import math
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, TypedDict
 
 import attrs
 import pydantic
 import pytest
-from annotated_types import Gt
+from annotated_types import Gt, MinLen
 
 from barnacle_trio import Atom, ConversionError, from_term, to_term
 from barnacle_trio._conversion import columns, registry
 from barnacle_trio._conversion.api import converter_for, within_limits
-from barnacle_trio.etf import EncodeError, Limits, _speed
-from tests.conversion.values import Order, Pair, Point, atom_map, dump_error, load_error
+from barnacle_trio.etf import EncodeError, Limits
+from tests.conversion.values import (
+    Order,
+    Pair,
+    Point,
+    atom_map,
+    dump_error,
+    load_error,
+    use_python_loops,
+)
 
 LENGTH = columns.MIN_COLUMN_LENGTH
 
@@ -82,6 +92,19 @@ class Model(pydantic.BaseModel, extra="allow"):
     name: str = "default"
 
 
+class Color(enum.Enum):
+    RED = 1
+    NIL = 2
+
+
+@dataclass
+class Nested:
+    rows: list[Row]
+    counts: dict[str, float]
+    note: str | None = None
+    row: Row | None = None
+
+
 class Options(TypedDict, total=False):
     id: int
     name: str
@@ -110,6 +133,18 @@ CASES = [
     (Pair, Pair(1), [(1, "a")]),
     (Order, Order(1), [Order(1, [None])]),
     (Model, Model(id=1), [Model(id=1, other=2)]),
+    (str | None, "é", ODD_SCALARS),
+    (float | None, 0.5, ODD_SCALARS),
+    (Atom | None, Atom("a"), [None, Atom("nil")]),
+    (Annotated[str | None, MinLen(1)], "é", [None, ""]),
+    (Color, Color.RED, [Color.NIL, 1]),
+    (list[str], ["é"], [[], ("a",), "a", *(["a", odd] for odd in ODD_SCALARS)]),
+    (tuple[str, ...], ("é",), [(), ["a"], *(("a", odd) for odd in ODD_SCALARS)]),
+    (Sequence[int], [1], [(1,), range(2), b"a"]),
+    (dict[str, float], {"é": 0.5}, [{}, *({"a": 0.5, odd: 0.5} for odd in ODD_SCALARS)]),
+    (dict[str, float], {"é": 0.5}, [{"a": 0.5, "b": odd} for odd in ODD_SCALARS]),
+    (dict[Annotated[str, MinLen(1)], int], {"a": 1}, [{"": 1}]),
+    (Nested, Nested([ROW], {"a": 0.5}, "a", ROW), [Nested([ROW, Row(1, 2, 3)], {})]),
     (Options, {"id": 1, "name": "a"}, [{}, {"id": 1, "name": "a", "other": 2}]),
 ]
 
@@ -130,8 +165,7 @@ def assert_same_as_one_by_one(monkeypatch, convert, usual, odd, annotation):
     with monkeypatch.context() as patch:
         patch.setattr(columns, "MIN_COLUMN_LENGTH", math.inf)
         patch.setattr(registry, "_cache", PYTHON_CONVERSIONS)
-        patch.setattr(_speed, "record_dumper", lambda dump, *_: dump)
-        patch.setattr(_speed, "record_loader", lambda load, *_: load)
+        use_python_loops(patch)
         assert fast == outcome(convert, items, annotation)
 
 
@@ -147,7 +181,9 @@ def test_terms(monkeypatch, annotation, value):
     odd_terms = [usual, *ODD_TERMS]
     if type(usual) is dict:
         odd_terms.append(usual | atom_map(unknown=1))
-        odd_terms.append({key.name.encode(): item for key, item in usual.items()})
+        odd_terms.append(dict(reversed(usual.items())))
+        odd_terms.append({str(key).encode(): item for key, item in usual.items()})
+        odd_terms += [usual | {odd: 0.5} for odd in (b"\xff", "é", "é".encode(), 1)]
         odd_terms += [{k: v for k, v in usual.items() if k is not key} for key in usual]
         odd_terms += [usual | {key: odd} for key in usual for odd in ODD_TERMS]
 
@@ -196,6 +232,58 @@ def test_list_of_records_spends_exactly_its_elements(count):
         within_limits(Limits(max_elements=elements - 1), dump, values)
 
 
+def test_nested_containers_spend_exactly_their_elements():
+    dump = converter_for(dict[str, list[Nested]]).dump
+    value = {"a": [Nested([ROW] * 3, {"a": 0.5}, row=ROW)] * 100}
+    elements = 2 + 100 * (1 + 8 + 3 * (1 + 8) + 2 + 8)
+
+    assert within_limits(Limits(max_elements=elements), dump, value)
+    with pytest.raises(EncodeError):
+        within_limits(Limits(max_elements=elements - 1), dump, value)
+
+
+def test_shared_lists_stop_at_the_limit():
+    class Unreached(list):
+        def __iter__(self):
+            pytest.fail("the conversion went on after the limit")
+
+    value = [*[[0] * 1000] * 1000, Unreached()]
+    dump = converter_for(list[Sequence[int]]).dump
+    with pytest.raises(EncodeError):
+        within_limits(Limits(max_elements=100_000), dump, value)
+
+
+def test_limit_is_reported_before_a_later_invalid_item():
+    with pytest.raises(EncodeError):
+        within_limits(Limits(max_elements=5), converter_for(list[Row]).dump, [ROW, None])
+
+
+def test_loading_a_long_list_lets_other_threads_run():
+    """A thread can release the GIL only in Python code, which a `TypedDict` does not need."""
+    load = converter_for(list[list[Options]]).load
+    terms = [[atom_map(id=1, name=b"a")]] * 10_000
+    events = []
+    previous = sys.getprofile()
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        load(terms)
+    finally:
+        sys.setprofile(previous)
+    assert events.count("call") > 20
+
+
+def test_field_that_a_model_computes_on_demand_is_sent():
+    class Lazy(pydantic.BaseModel):
+        id: int = 0
+
+        def __getattr__(self, name):
+            return 7 if name == "id" else super().__getattr__(name)
+
+    lazy = Lazy()
+    del lazy.id
+    assert to_term(lazy, Lazy) == atom_map(id=7)
+
+
 DEEP_RECORDS = """
 import sys, threading
 from dataclasses import dataclass
@@ -203,21 +291,30 @@ from barnacle_trio import from_term, to_term
 
 @dataclass
 class Link:
-    next: "Link | None"
+    next: "{annotation}"
 
 def convert():
-    link = None
+    link = Link({empty})
     for _ in range(2000):
-        link = Link(link)
+        link = Link({wrapped})
     print(type(from_term(to_term(link, Link), Link)).__name__)
 
-to_term(Link(None), Link)
+to_term(Link({empty}), Link)
 sys.setrecursionlimit(100_000)
 threading.stack_size(256 * 1024)
 threading.Thread(target=convert).start()
 """
 
 
-def test_deeply_nested_records_fit_into_a_small_stack():
-    result = subprocess.run([sys.executable, "-c", DEEP_RECORDS], capture_output=True, text=True)
+@pytest.mark.parametrize(
+    ("annotation", "empty", "wrapped"),
+    [
+        ("Link | None", "None", "link"),
+        ("list[Link]", "[]", "[link]"),
+        ("dict[str, Link]", "{}", "{'a': link}"),
+    ],
+)
+def test_deeply_nested_records_fit_into_a_small_stack(annotation, empty, wrapped):
+    program = DEEP_RECORDS.format(annotation=annotation, empty=empty, wrapped=wrapped)
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (result.returncode, result.stdout) == (0, "Link\n"), result.stderr

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import compress, product
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
@@ -21,9 +22,8 @@ from typing_extensions import TypedDict
 from barnacle_trio import Atom, ConversionError, etf, from_term, remote, to_term
 from barnacle_trio._conversion import registry
 from barnacle_trio._conversion.api import converter_for
-from barnacle_trio.etf import _speed
 from barnacle_trio.testing import open_client
-from tests.conversion.values import atom_map
+from tests.conversion.values import atom_map, use_python_loops
 
 
 @pytest.fixture(params=["default", "pure"])
@@ -31,8 +31,7 @@ def send(request, monkeypatch):
     """A function that converts a value as a call does, with and without the compiled loops."""
     monkeypatch.setattr(registry, "_cache", {})
     if request.param == "pure":
-        monkeypatch.setattr(_speed, "record_dumper", lambda dump, *_: dump)
-        monkeypatch.setattr(_speed, "record_loader", lambda load, *_: load)
+        use_python_loops(monkeypatch)
 
     def send(value, annotation, received_as=None, style="elixir"):
         term = converter_for(annotation, style, for_python=True).dump(value)
@@ -378,3 +377,35 @@ def test_gleam_record_under_any_has_no_flags(send):
     assert send(OSLO, Address, Any, "gleam") == from_term(
         to_term(OSLO, Address, style="gleam"), Any, style="gleam"
     )
+
+
+def test_empty_defaults_stay_unset_even_if_they_are_invalid(send):
+    class Post(BaseModel):
+        tags: list[str] = []
+        counts: dict[str, int] = {}
+        authors: list[str] = Field([], min_length=1)
+
+    first, second = send([Post(), Post(counts={})], list[Post])
+    assert (first.model_fields_set, second.model_fields_set) == (set(), {"counts"})
+    assert first == Post()
+    assert first.tags is not second.tags
+
+
+def test_each_of_many_combinations_of_set_fields_arrives(send):
+    names = "abcdefgh"
+    wide = create_model("Wide", **dict.fromkeys(names, (int, 0)))
+    subsets = [set(compress(names, flags)) for flags in product((0, 1), repeat=len(names))] * 2
+    sent = [wide(**dict.fromkeys(subset, 0)) for subset in subsets]
+    assert [model.model_fields_set for model in send(sent, list[wide])] == subsets
+
+
+def test_model_without_one_of_its_fields_gets_flags_for_the_others(send):
+    class Three(BaseModel):
+        a: int = 0
+        b: int = 0
+        c: int = 0
+
+    whole, partial = Three(b=1), Three(b=1)
+    del partial.a
+    received = send([whole, partial, whole], list[Three])
+    assert [model.model_fields_set for model in received] == [{"b"}] * 3

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from barnacle_trio import ConfigurationError, ConversionError, etf, from_term, to_term
+from barnacle_trio.etf import _speed
 
 
 class State(enum.Enum):
@@ -82,3 +83,9 @@ def annotation_error(annotation, style="elixir"):
     with pytest.raises(ConfigurationError) as caught:
         to_term(None, annotation, style=style)
     return str(caught.value)
+
+
+def use_python_loops(monkeypatch):
+    """Create conversions without the compiled loops. The registry's cache must be replaced too."""
+    for name in ("record_dumper", "record_loader", "sequence_converter", "text_dict_converter"):
+        monkeypatch.setattr(_speed, name, lambda convert, *_: convert)

@@ -7,11 +7,14 @@ import gc
 import math
 import subprocess
 import sys
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
 
 import trio
 from trio.testing import MockClock
 
-from barnacle_trio import Atom
+from barnacle_trio import Atom, ConversionError, from_term, to_term
 from barnacle_trio._node import watchdog
 from barnacle_trio.etf import ImproperList, decode, encode
 from barnacle_trio.testing import open_memory_nodes
@@ -62,6 +65,39 @@ async def main():
     assert max(map(abs, changes)) < ROUNDS / 2, changes
 
 
+@dataclass
+class Entry:
+    number: int
+    text: str | None
+    anything: Any
+    by_name: dict[str, tuple[bytes, ...]]
+
+
+def convert_all():
+    """Run the loops over records, lists and dicts: to their end, to an error, and to decline."""
+    good = Entry(MORTAL[1], MORTAL[4], MORTAL[0], {MORTAL[4]: (MORTAL[3],)})
+    term = to_term([good], list[Entry])[0]
+    from_term([term, dict(reversed(term.items()))], list[Entry])
+    for key in term:
+        for odd in (MORTAL[2], {MORTAL[3]: [MORTAL[2]]}, {MORTAL[4]: MORTAL[2], 7: MORTAL[2]}):
+            with suppress(ConversionError):
+                to_term([replace(good, **{key.name: odd})], list[Entry])
+            with suppress(ConversionError):
+                from_term([term | {key: odd}], list[Entry])
+        with suppress(ConversionError):
+            from_term({other: term[other] for other in term if other is not key}, Entry)
+
+
+def check_conversions():
+    for _ in range(20):
+        convert_all()
+    before = counts()
+    for _ in range(ROUNDS):
+        convert_all()
+    changes = [now - then for now, then in zip(counts(), before, strict=True)]
+    assert max(map(abs, changes)) < ROUNDS / 2, changes
+
+
 def test_round_trips_keep_reference_counts():
     """Run in a subprocess, because garbage from other tests could be freed at any time."""
     result = subprocess.run([sys.executable, __file__], capture_output=True, text=True)
@@ -72,3 +108,4 @@ if __name__ == "__main__":
     # The clock stands still, because the nodes' periodic tasks would allocate memory too.
     watchdog.BLOCKED_THRESHOLD = math.inf  # So would its warning, on a slow machine.
     trio.run(main, clock=MockClock())
+    check_conversions()
