@@ -24,6 +24,7 @@ from .pydantic_classes import is_equal, is_model, is_sqlmodel
 
 UNSET = Atom("__unset__")
 _MAX_KNOWN_FLAGS = 64  # For each model. Its instances usually have only a few combinations.
+PYTHON = Atom("__python__")  # In a broadcast, it replaces `UNSET`; see `class_names`.
 _CONTAINERS = (list, dict, set, frozenset, tuple)
 
 
@@ -197,4 +198,6 @@ def without_flags(term: Any) -> Any:
         return split_flags(term)[0]
     if flags_of_map(term) is not None:
         return {key: item for key, item in term.items() if key is not UNSET}
+    if type(term) is dict and PYTHON in term:
+        return {key: item for key, item in term.items() if key is not PYTHON}
     return term
