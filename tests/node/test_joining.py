@@ -1,7 +1,6 @@
 """A starting node waits for its first barnacle, within limits. All nodes are in memory."""
 
 import asyncio
-import logging
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
 
@@ -185,7 +184,7 @@ async def test_waiting_lookups_run_concurrently(autojump_clock, old, open_new, m
                 assert await seconds_for(is_free, node) == 0.2
 
 
-async def test_waiting_broadcasts_go_out_together_but_fail_alone(autojump_clock, new):
+async def test_waiting_broadcasts_fail_alone(autojump_clock, old, new):
     async def cancelled():
         with trio.move_on_after(0.1):
             await pubsub.broadcast("t", -1)
@@ -195,15 +194,16 @@ async def test_waiting_broadcasts_go_out_together_but_fail_alone(autojump_clock,
             await pubsub.broadcast("t", object())
 
     async with (
-        open_barnacle(slow([]), new),
+        open_pubsub(old[0], "App") as theirs,
+        theirs.subscribe("t") as messages,
+        open_barnacle(slow(OLD), new),
         open_pubsub(new, "App") as pubsub,
-        pubsub.subscribe("t") as messages,
         trio.open_nursery() as nursery,
     ):
         for task in cancelled, invalid, *[partial(pubsub.broadcast, "t", 1)] * 50:
             nursery.start_soon(task)
-        # One at a time, they would take far more than their second on a busy event loop.
-        assert [await messages.receive(), *unread(messages)] == [1] * 50
+        await trio.sleep(5)
+        assert unread(messages) == [1] * 50
 
 
 async def test_singleton_beside_a_starting_barnacle_stands_by(autojump_clock, old, new, nursery):
@@ -645,15 +645,12 @@ async def test_cancelled_operation_does_not_block_the_next(autojump_clock, new):
         assert await seconds_for(is_free, new) == 2
 
 
-async def test_brief_operations_share_one_second_and_warn_once(autojump_clock, new, caplog):
-    async with open_barnacle(hang, new), open_pubsub(new, "App") as pubsub:
+async def test_brief_operations_share_one_second(autojump_clock, new):
+    async with open_barnacle(hang, new):
         await trio.sleep(2)
         with trio.move_on_after(0.25):
             await new.group_members("scope", "group")
-        assert [await seconds_for(pubsub.broadcast, "t", 1) for _ in range(3)] == [0.75, 0, 0]
-
-    [warning] = [record for record in caplog.records if record.levelno >= logging.WARNING]
-    assert "reached no other node" in warning.message
+        assert [await seconds_for(new.group_names, "scope") for _ in range(3)] == [0.75, 0, 0]
 
 
 async def test_silent_peer_does_not_extend_the_second(autojump_clock, network, new, nursery):

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+import pydantic
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
@@ -11,6 +12,7 @@ from barnacle_trio import (
     ChannelEvent,
     ConfigurationError,
     MissedMessages,
+    Topic,
     epmd,
     open_barnacle,
     open_node,
@@ -237,6 +239,54 @@ async def test_channel_events_both_ways(phoenix):
         )
         await phoenix.broadcast("room:1", f"{struct}, 'Elixir.Phoenix.Channel.Server'")
         assert await receive_many(messages) == [ChannelEvent("room:1", "left", {b"who": 7})]
+
+
+class Progress(pydantic.BaseModel):
+    file: str
+    offset: int = 0
+
+
+async def test_typed_topic_both_ways(phoenix):
+    topic = Topic("t", Progress)
+    await phoenix.node.connect(phoenix.name)
+    await phoenix.wait_for_adapter()
+    await phoenix.pubsub.broadcast(topic, Progress(file="a"))
+
+    async with phoenix.pubsub.subscribe(topic) as messages:
+        await phoenix.wait_for_join()
+        # The BEAM reorders the keys of the map that it sends back.
+        echo = f"""
+            Wait = fun W() -> case pubsub_adapter:seen() of [] -> W(); [{{_, M}}] -> M end end,
+            Map = Wait(),
+            pubsub_adapter:broadcast("Elixir.{NAME}", 1, <<"t">>, Map),
+            maps:remove('__python__', Map) =:= #{{file => <<"a">>, offset => 0}}
+        """
+        assert await phoenix.eval(echo) == "true"
+        assert (await messages.receive()).model_dump(exclude_unset=True) == {"file": "a"}
+
+        for term in (
+            "{other, 1}",
+            '#{file => <<"a">>, offset => 1}',
+            '#{<<"file">> => <<"a">>, <<"offset">> => 2}',
+            "#{'__struct__' => 'Elixir.My.Progress', file => <<\"a\">>, offset => 3, extra => 1}",
+        ):
+            await phoenix.broadcast("t", term)
+        assert {message.offset for message in await receive_many(messages, 3)} == {1, 2, 3}
+
+
+@with_phoenix((False, 1), (True, 1))
+async def test_returning_beam_node_notifies_all_topics(phoenix):
+    async with phoenix.pubsub.subscribe("t") as messages:
+        await phoenix.node.connect(phoenix.name)
+        await phoenix.wait_for_adapter()
+        await phoenix.pubsub.broadcast("other", 1)
+        await phoenix.expect_message('{<<"other">>,1}')
+
+        await phoenix.node.disconnect(phoenix.name)
+        await phoenix.node.connect(phoenix.name)
+        assert await messages.receive() == MissedMessages(0)
+        await phoenix.pubsub.broadcast("other", 2)
+        await phoenix.expect_message('{<<"other">>,2}')
 
 
 @pytest.fixture

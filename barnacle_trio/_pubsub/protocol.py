@@ -1,0 +1,26 @@
+"""The names that adapters use among themselves."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from barnacle_trio.etf import Atom
+
+SCOPE: Final = "Elixir.Phoenix.PubSub"
+
+# `{forward_to_local, Topic, Message, Dispatcher}` is a broadcast.
+FORWARD: Final = Atom("forward_to_local")
+# The dispatcher is the Elixir module to which the receiving adapter passes the message. The adapter
+# crashes if its node does not have that module.
+TO_SUBSCRIBERS: Final = Atom("Elixir.Phoenix.PubSub")
+TO_CHANNELS: Final = Atom("Elixir.Phoenix.Channel.Server")
+
+# `{barnacle_missed, Topics}` tells a Python node that it may have missed broadcasts on a list of
+# topics, or on any topic if `Topics` is nil.
+MISSED: Final = Atom("barnacle_missed")
+
+
+def group_name(name: str, number: int) -> str:
+    """Return the name of an adapter's group, which is also the name of its process."""
+    suffix = f"_{number}" if number > 1 else ""
+    return f"Elixir.{name}.Adapter{suffix}"

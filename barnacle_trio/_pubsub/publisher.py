@@ -1,0 +1,184 @@
+"""Sends broadcasts to local subscribers, and to the adapters of other nodes.
+
+A node that is joining does not know all adapters yet. Its broadcast goes to local subscribers
+immediately, to the known adapters within a second, and to the others when the join has ended. So a
+slow join delays no receiver that is already there, even if the caller has a timeout.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import Any
+
+import trio
+
+from barnacle_trio._errors import ConnectError
+from barnacle_trio._formatting import shorten
+from barnacle_trio._node.node import Node, runtime_of
+from barnacle_trio.etf import Atom, EncodeError, Pid
+from barnacle_trio.etf._encode import encode_bare
+from barnacle_trio.etf._terms import Encoded
+from .protocol import FORWARD, SCOPE
+from .reconnects import Reconnects
+
+logger = logging.getLogger("barnacle_trio.pubsub")
+
+
+@dataclass(slots=True, eq=False)
+class _EarlyBroadcast:
+    """A broadcast that waits for the join."""
+
+    message: Encoded
+    offered_to: set[Pid] = field(default_factory=set)
+    blocked: list[Pid] = field(default_factory=list)  # Their queues were full.
+    error: EncodeError | None = None
+
+
+class Publisher:
+    """The sending half of a `PubSub`.
+
+    Args:
+      node: the local node.
+      name: the name of the pubsub.
+      group: the group in which every node has an adapter.
+      reconnects: is told of each topic and adapter that is used.
+      deliver_local: passes a topic's name, a term and a dispatcher to local subscribers.
+      check_open: raises `trio.ClosedResourceError` if the pubsub was closed.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        name: str,
+        group: Atom,
+        reconnects: Reconnects,
+        *,
+        deliver_local: Callable[[str, Any, Atom], None],
+        check_open: Callable[[], None],
+    ) -> None:
+        self._node = node
+        self._runtime = runtime_of(node)
+        self._name = name
+        self._group = group
+        self._reconnects = reconnects
+        self._deliver_local = deliver_local
+        self._check_open = check_open
+        self._early: dict[_EarlyBroadcast, None] = {}  # Oldest first.
+        self._warned_no_peers = False
+
+    async def send_to_one(self, node_name: str, topic: str, term: Any, dispatcher: Atom) -> None:
+        """Implement `PubSub.direct_broadcast`."""
+        if node_name == self._node.name:
+            await trio.lowlevel.checkpoint()
+            self._deliver_local(topic, term, dispatcher)
+            return
+
+        await self._node.send((self._group, node_name), (FORWARD, topic, term, dispatcher))
+        self._reconnects.record_topic(topic)
+        await self._runtime.raise_if_leaving()
+
+    async def send_to_all(self, topic: str, term: Any, dispatcher: Atom) -> None:
+        """Implement `PubSub.broadcast`."""
+        message: Any = FORWARD, topic, term, dispatcher
+        if self._runtime.joining.must_wait(self._early):
+            await trio.lowlevel.checkpoint_if_cancelled()
+            self._runtime.check_open()
+            # All subscribers must get the same value, even if the caller changes it meanwhile.
+            message = Encoded(bytes(encode_bare(message, limits=self._runtime.settings.limits)))
+            self._deliver_local(topic, term, dispatcher)
+            self._reconnects.record_topic(topic)
+            blocked = await self._send_early(_EarlyBroadcast(message))
+        else:
+            adapters = await self._find_adapters()
+            blocked = [adapter for adapter in adapters if not self._try_send(adapter, message)]
+            self._deliver_local(topic, term, dispatcher)
+            self._reconnects.record_topic(topic)
+            if not adapters:
+                self._warn_no_peers()
+
+        if blocked:
+            async with trio.open_nursery() as nursery:
+                for adapter in blocked:
+                    nursery.start_soon(self._send, adapter, message)
+        await self._runtime.raise_if_leaving()
+
+    async def _find_adapters(self) -> list[Pid]:
+        """Return the adapters of other nodes. This waits up to 1 s for the join and new peers."""
+        members = await self._node.group_members(SCOPE, self._group)
+        adapters = [member for member in members if member.node.name != self._runtime.name]
+        # A returning adapter must learn of its loss before it gets the next broadcast.
+        self._reconnects.record_adapters(adapters)
+        return adapters
+
+    @trio.lowlevel.enable_ki_protection  # It acts for other tasks.
+    async def _send_early(self, broadcast: _EarlyBroadcast) -> list[Pid]:
+        """Send to all adapters that are found during the join. Return those whose queue is full."""
+        joining = self._runtime.joining
+        was_joining = joining.is_active  # Otherwise, it only must not overtake the others.
+        self._early[broadcast] = None
+        try:
+            self._catch_up(await self._find_adapters())
+            if was_joining:
+                await joining.wait()
+                self._catch_up(await self._find_adapters())
+        finally:
+            del self._early[broadcast]
+
+        if broadcast.error is not None:
+            raise broadcast.error
+        if not broadcast.offered_to:
+            if was_joining and self._runtime.has_started_drain:
+                await self._runtime.raise_drained()  # It has ended the join before any peer came.
+            self._warn_no_peers()
+        return broadcast.blocked
+
+    def _catch_up(self, adapters: list[Pid]) -> None:
+        """Send each adapter the early broadcasts that it lacks, because tasks wake in any order."""
+        self._check_open()
+        for adapter in adapters:
+            for broadcast in self._not_offered_to(adapter):
+                broadcast.offered_to.add(adapter)
+                try:
+                    if not self._try_send(adapter, broadcast.message):
+                        broadcast.blocked.append(adapter)
+                except EncodeError as error:  # With its header, the message is too large.
+                    broadcast.error = error
+
+    def _not_offered_to(self, adapter: Pid) -> list[_EarlyBroadcast]:
+        """Return the early broadcasts that an adapter lacks, which are always the newest ones."""
+        newest_first = takewhile(
+            lambda broadcast: adapter not in broadcast.offered_to, reversed(self._early)
+        )
+        return list(newest_first)[::-1]
+
+    def _try_send(self, adapter: Pid, message: Any) -> bool:
+        try:
+            self._node.send_nowait(adapter, message)
+        except trio.WouldBlock:
+            return False
+        return True
+
+    async def _send(self, adapter: Pid, message: Any) -> None:
+        await trio.lowlevel.checkpoint()
+        name = adapter.node.name
+        if name not in self._node.nodes.value | self._node.hidden_nodes.value:
+            return  # The node has disconnected, so its adapter has left the group.
+        try:
+            await self._node.send(adapter, message)
+        except ConnectError as error:
+            logger.debug("[%s] disconnected before a broadcast could be sent: %s", name, error)
+
+    def _warn_no_peers(self) -> None:
+        """Warn once that no connected node runs this pubsub, since its name may be misspelt."""
+        connected = self._node.nodes.value | self._node.hidden_nodes.value
+        if connected and not self._warned_no_peers:
+            self._warned_no_peers = True
+            logger.warning(
+                "no connected node has a pubsub named %s: check the name, which is case-sensitive. "
+                "Connected: %s",
+                self._name,
+                shorten(", ".join(sorted(connected)), 200),
+            )
