@@ -6,21 +6,21 @@ from typing import Any, TypeVar
 
 from cachetools import TTLCache
 
-from barnacle_trio import PubSub
+from barnacle_trio import MissedMessages, PubSub, Topic
 from .settings import MAX_AGE
 
-TOPIC = "changed"
+TOPIC = Topic("changed", str)
 T = TypeVar("T")
 
 
 class Cache:
     def __init__(self, pubsub: PubSub) -> None:
         self.pubsub = pubsub
-        self.entries: TTLCache[bytes, dict[str, Any]] = TTLCache(maxsize=10_000, ttl=MAX_AGE)
+        self.entries: TTLCache[str, dict[str, Any]] = TTLCache(maxsize=10_000, ttl=MAX_AGE)
 
     async def get(self, table: str, key: str | int, read: Callable[[], Awaitable[T]]) -> T:
         # Add the entry before the read, so that a change during the read removes it.
-        entry: dict[str, T] = self.entries.setdefault(encode(table, key), {})
+        entry: dict[str, T] = self.entries.setdefault(row_name(table, key), {})
         if "value" not in entry:
             entry["value"] = await read()
         return entry["value"]
@@ -28,20 +28,20 @@ class Cache:
     @asynccontextmanager
     async def changing(self, table: str, key: str | int) -> AsyncIterator[None]:
         """Remove a row from all caches after the block. The block must contain the commit."""
-        encoded = encode(table, key)
+        name = row_name(table, key)
         try:
             yield
         finally:  # Even a transaction that raised an exception may have committed.
-            self.entries.pop(encoded, None)
-            await self.pubsub.broadcast(TOPIC, encoded)  # noqa: ASYNC102 - a rule for Trio
+            self.entries.pop(name, None)
+            await self.pubsub.broadcast(TOPIC, name)  # noqa: ASYNC102 - a rule for Trio
 
-    async def follow(self, messages: AsyncIterable[object]) -> None:
+    async def follow(self, messages: AsyncIterable[str | MissedMessages]) -> None:
         async for message in messages:
-            if isinstance(message, bytes):
-                self.entries.pop(message, None)
-            else:  # For example, `MissedMessages`.
+            if isinstance(message, MissedMessages):
                 self.entries.clear()
+            else:
+                self.entries.pop(message, None)
 
 
-def encode(table: str, key: str | int) -> bytes:
-    return f"{table}/{key}".encode()  # Unlike a str, bytes arrive as they were sent.
+def row_name(table: str, key: str | int) -> str:
+    return f"{table}/{key}"

@@ -9,7 +9,7 @@ import pytest
 import trio
 from cachetools import TTLCache
 
-from barnacle_trio import MissedMessages, aio, epmd
+from barnacle_trio import ConversionError, MissedMessages, Topic, aio, epmd
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 from tests.support.pages import block_with
@@ -154,12 +154,9 @@ async def test_key_of_another_type_fails_only_its_caller(
 ):
     database.rows[key] = "old"
     async with open_caches() as (a, b):
-        with pytest.raises(AttributeError, match="encode"):
+        with pytest.raises(ConversionError, match="expected str"):
             await a.set(key, "new")
-        assert database.rows[key] == "old"
-
-        with pytest.raises(AttributeError, match="encode"):
-            await b.get(key)
+        assert await b.get(KEY) == "old"
 
 
 @pytest.mark.parametrize("message", [7, [1, 2], {"id": 7}, b"\xff"], ids=repr)
@@ -181,7 +178,7 @@ async def test_recipe_on_asyncio():
         open_memory_nodes(*NAMES) as (a, b),
         aio.open_pubsub(a, "Cache") as pubsub_of_a,
         aio.open_pubsub(b, "Cache") as pubsub_of_b,
-        pubsub_of_b.subscribe("changed") as messages,
+        pubsub_of_b.subscribe(Topic("changed", str)) as messages,
         asyncio.TaskGroup() as tasks,
     ):
         writer, reader = cache_class(pubsub_of_a), cache_class(pubsub_of_b)
