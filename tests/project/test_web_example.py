@@ -52,9 +52,9 @@ import os
 async def until_fault(messages):
     name = os.environ["BARNACLE_NAME"].partition("@")[0]
     async for message in messages:
-        if message == encode("prices", f"raise-{name}"):
+        if message == row_name("prices", f"raise-{name}"):
             raise RuntimeError("a bug")
-        if message == encode("prices", f"return-{name}"):
+        if message == row_name("prices", f"return-{name}"):
             return
         yield message
 
