@@ -162,7 +162,8 @@ class Client:
                 for token in items:
                     print(token, end="")
 
-        Leaving the block closes the remote generator. The errors are the same as for `run`.
+        Leaving the block closes the remote generator. The errors are those of `run`, except that
+        an item which exceeds this client's limits raises `RemoteError`.
         """
         return SyncBlock(open_stream(self._loop, function, args, kwargs))
 
