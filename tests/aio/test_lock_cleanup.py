@@ -138,3 +138,20 @@ async def test_block_that_the_drain_cancels_raises():
         with pytest.raises(trio.ClosedResourceError, match="the lock was lost"):
             await leader
     assert log == ["saved"]
+
+
+@in_loop
+async def test_block_that_has_lost_its_lock_can_be_cancelled_while_the_node_is_open():
+    log = []
+    async with open_memory_nodes(A) as (node,), node.drain_on_signal(LONG_GRACE):
+        leader = await start(lead, node, log, cleanup=0)
+        drain = asyncio.create_task(node.drain(LONG_GRACE))
+        try:
+            await wait_forever()
+        finally:
+            # The node stays open until this block ends, and the lock's error waits for that.
+            await asyncio.sleep(1)  # As while a web server finishes its requests.
+            assert log == ["saved"]
+            leader.cancel()
+            await asyncio.wait([leader, drain], timeout=10)
+            assert leader.cancelled()
