@@ -13,6 +13,7 @@ from barnacle_trio._conversion.api import ConversionError, converter_for, within
 from barnacle_trio._conversion.budget import NO_LIMITS
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
+from barnacle_trio._util.home_thread import HomeThread
 from barnacle_trio._util.logs import LogLimiter
 from .channel_events import ChannelEvent
 from .subscription import MissedMessages
@@ -88,6 +89,7 @@ class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
         self._channel = channel
         self._topic = topic
         self._on_skip = on_skip
+        self._thread = HomeThread()
 
     def __repr__(self) -> str:
         return f"<TopicMessages of {self._topic!r}>"
@@ -99,18 +101,21 @@ class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
           trio.EndOfChannel: the pubsub was closed, and all messages have been read.
           trio.ClosedResourceError: the block of `PubSub.subscribe` has exited.
         """
+        self._thread.check()
         while True:
             if (message := self._convert(await self._channel.receive())) is not _SKIPPED:
                 return cast("T | MissedMessages", message)
 
     def receive_nowait(self) -> T | MissedMessages:
         """Like `receive`, but raise `trio.WouldBlock` instead of waiting."""
+        self._thread.check()
         while True:
             if (message := self._convert(self._channel.receive_nowait())) is not _SKIPPED:
                 return cast("T | MissedMessages", message)
 
     async def aclose(self) -> None:
         """Discard the unread messages, and receive no further ones."""
+        self._thread.check()
         await self._channel.aclose()
 
     def _convert(self, term: Any) -> Any:
