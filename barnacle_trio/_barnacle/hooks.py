@@ -15,6 +15,7 @@ from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio._transport import unwrap_transport
 from .joining import Joining
+from .withdrawals import Withdrawals
 
 # Returns the error for a call of ``connect`` that was cancelled after the given number of seconds,
 # or None if nothing is known about its dial.
@@ -36,6 +37,7 @@ class NodeHooks:
     closed: trio.Event | None = None  # It is set once the node has drained or closed.
     is_draining: Callable[[NodeName], bool] = lambda _peer: False
     joining: Joining = field(default_factory=Joining)
+    withdrawals: Withdrawals = field(default_factory=Withdrawals)
     listens: bool = True  # Whether other nodes can dial this one.
     watch_dial: WatchDial = _watch_nothing
 

@@ -42,6 +42,7 @@ class ClusterServices:
     def __init__(self, context: NodeContext, node_services: NodeServices) -> None:
         self._pid = node_services.pid
         self._reply = node_services.reply
+        self._missing_peers = context.missing_peers
         self._sent_in_sync: set[NodeName] = set()
 
         resolver = ConflictResolver(context.processes, context.call)
@@ -84,11 +85,24 @@ class ClusterServices:
         self.members = members.view
         self.singletons = Singletons(self.names, context, self.work)
 
+    def may_own(self) -> bool:
+        """Return whether a new node may have to ask this one who owns a lock or a global name.
+
+        That stays true after the last lock block, because a running call can enter the next one.
+        """
+        return self.work.was_used or self._lock_server.has_granted or self.names.may_own()
+
     def peer_up(self, connection: Connection) -> None:
+        # Any other peer is not asked, so it needs some more time to claim its locks here.
+        if self.locks.must_agree(connection):
+            self._missing_peers.record_return(connection.peer.name)
         self.locks.peer_up(connection)
         self._peer_listener.peer_up(connection)
 
-    def peer_gone(self, change: PeerDown) -> None:
+    def peer_gone(self, change: PeerDown, *, was_paused: bool) -> None:
+        """Handle a disconnect. ``was_paused`` says whether this process has just been paused."""
+        if was_paused and change.reason in ("lost", "silent"):
+            self._missing_peers.expect(change.node)
         self.locks.peer_gone(change.node)
         self._sent_in_sync.discard(change.node)
         self._peer_listener.peer_gone(change)

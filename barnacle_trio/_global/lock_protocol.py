@@ -146,12 +146,18 @@ class LockAttempt:
         peers: Iterable[NodeName],
         unresponsive: Set[NodeName] = frozenset(),
     ) -> None:
+        self._local_name = local_name
         self._unresponsive = unresponsive
         self._nodes_to_ask = {local_name, *peers}
         self.awaiting_reply: set[NodeName] = set()
         self._granted: set[NodeName] = set()
         # Whether all nodes granted the lock. None while the outcome is open.
         self.held: bool | None = None
+
+    @property
+    def is_granted_by_peer(self) -> bool:
+        """Whether some connected peer refuses the lock to other contenders."""
+        return any(node != self._local_name for node in self._granted)
 
     def start(self) -> Set[NodeName]:
         """Start the attempt, and return the nodes to ask for the lock first."""

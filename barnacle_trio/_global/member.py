@@ -48,6 +48,7 @@ class GlobalMember:
         self.peers = context.peers
         self.call = context.call
         self.nursery = context.nursery
+        self.missing_peers = context.missing_peers
         self.lock_server = lock_server
         self.node = self.processes.identifiers.node
         self.local_name = NodeName(self.node.name)

@@ -64,3 +64,36 @@ async def test_only_the_drain_of_the_barnacle_says_goodbye(make_strategy, networ
 
         await barnacle.drain()
         await peer.names()
+
+
+async def test_replacement_discovers_the_draining_owner(make_strategy, network, steady_clock):
+    async def hold(*, task_status):
+        async with old.lock("x"):
+            task_status.started()
+            await trio.sleep_forever()
+
+    started, finish = trio.Event(), trio.Event()
+
+    async def slow():
+        started.set()
+        await finish.wait()
+
+    async with (
+        network.open_node(A) as old,
+        network.open_node(B) as new,
+        network.open_node(C, hidden=True) as caller,
+        open_barnacle(make_strategy(expire_after=1000), old) as barnacle,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(hold)
+        with old.expose({("work", "slow"): slow}):
+            nursery.start_soon(caller.rpc, old.name, "work", "slow")
+            await started.wait()
+            nursery.start_soon(barnacle.drain, 1000)
+            await until(lambda: old._runtime.has_started_drain)
+
+            async with open_barnacle(make_strategy(expire_after=1000), new) as replacement:
+                await replacement.wait_for_nodes(1)
+                async with new.lock("x", wait=False) as held:
+                    assert not held
+        nursery.cancel_scope.cancel()

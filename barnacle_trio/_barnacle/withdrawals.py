@@ -1,0 +1,38 @@
+"""Postpones the goodbye of `gossip` and `postgres` until their draining node owns nothing any more.
+
+A new node learns of a lock or a name from its owner, so it must still be able to find that node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeAlias
+
+import trio
+
+# Notifies other nodes through one strategy. It takes bounded time, and logs its own errors.
+Withdraw: TypeAlias = Callable[[], Awaitable[None]]
+
+
+class Withdrawals:
+    """The withdrawals that the barnacles of a node have left to the node's drain.
+
+    ``may_own`` returns whether the node takes part in locks, global names or singletons.
+    """
+
+    def __init__(self, may_own: Callable[[], bool] = lambda: False) -> None:
+        self._may_own = may_own
+        self.pending: set[Withdraw] = set()
+        self._has_run = False
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether a strategy must keep announcing the node during its drain."""
+        return not self._has_run and self._may_own()
+
+    async def run(self) -> None:
+        """Run the pending withdrawals. The drain calls this before it notifies the peers."""
+        self._has_run = True
+        async with trio.open_nursery() as nursery:
+            while self.pending:
+                nursery.start_soon(self.pending.pop())
