@@ -18,6 +18,7 @@ class MissingPeers:
     def __init__(self) -> None:
         self._deadlines: dict[NodeName, float] = {}
         self._waiters = trio.lowlevel.ParkingLot()
+        self.losses = 0  # how often a peer has gone missing
 
     def __bool__(self) -> bool:
         self._expire()
@@ -26,6 +27,7 @@ class MissingPeers:
     def expect(self, peer: NodeName) -> None:
         """Give a lost peer as long to reconnect as a starting node gives its first dials."""
         self._expire()
+        self.losses += 1
         self._deadlines[peer] = trio.current_time() + JOIN_DIAL_TIMEOUT
 
     def record_return(self, peer: NodeName) -> None:

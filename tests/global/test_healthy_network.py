@@ -8,6 +8,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, PeerUnreachable, epmd, open_barnacle
+from barnacle_trio._global.locks import LockOwner
 from barnacle_trio._names import NodeName
 from barnacle_trio._node.setup import run_node
 from barnacle_trio.distribution._connections.cookie import Cookies
@@ -230,6 +231,29 @@ async def test_resumed_waiter_gives_the_owner_time(kind, returns, network, autoj
                 await waiter.connect(OLD)
             await trio.sleep(5)
             assert owners == ([OLD] if returns else [OLD, NEW])
+
+
+async def test_attempt_made_before_the_owner_returned_is_void(network, autojump_clock, monkeypatch):
+    owners = []
+    try_acquire = LockOwner.try_acquire
+
+    async def reconnect_before_returning(self, peers):
+        is_held = await try_acquire(self, peers)
+        await waiter.connect(OLD)
+        return is_held
+
+    async with (
+        network.open_node(OLD) as owner,
+        network.open_node(NEW) as waiter,
+        owner.lock(NAME),
+    ):
+        await owner.connect(NEW)
+        async with running(own, waiter, "lock", owners):
+            await trio.sleep(1)
+            monkeypatch.setattr(LockOwner, "try_acquire", reconnect_before_returning)
+            resume_without(waiter, OLD, autojump_clock)
+            await trio.sleep(5)
+            assert owners == []
 
 
 async def test_loss_without_a_pause_frees_the_lock_immediately(network, autojump_clock):
