@@ -153,10 +153,13 @@ class Schedule:
             self.network.cut(*pair)
 
         await trio.sleep(self.rng.choice([1, 4]) * FAILURE_TIMEOUT * self.rng.random())
-        for pair in cut:
-            self.network.heal(*pair)
-
         fault.end = self.history.now
+
+        # The judge relies on the recorded faults, so do not end another cut that is still open.
+        open_cuts = [other.pairs for other in self.history.faults if other.end == inf]
+        for pair in cut:
+            if not any(frozenset(pair) in pairs for pairs in open_cuts):
+                self.network.heal(*pair)
 
 
 def run_schedule(seed):
