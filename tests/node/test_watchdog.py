@@ -163,21 +163,32 @@ def report_stall(monitor):
         monitor.check(now)
 
 
-async def test_short_calls_are_not_blamed(caplog):
+async def test_function_that_is_seen_only_now_and_then_is_not_blamed(caplog):
     monitor = watchdog.LoopMonitor("a@h", [])
 
     def innocent(now):
         monitor.check(now)
 
     def crawl():
-        for now in check_times():
-            innocent(now)
+        for now, step in zip(check_times(), itertools.cycle([innocent, monitor.check])):
+            step(now)
 
     crawl()
     unknown, named = caplog.messages
     assert "lack of CPU time" in unknown
     assert ".crawl (" in named
     assert "innocent" not in named
+
+
+async def test_function_that_blocks_in_many_calls_is_blamed(caplog):
+    monitor = watchdog.LoopMonitor("a@h", [])
+
+    def query(now):
+        monitor.check(now)
+
+    for now in check_times():
+        query(now)
+    assert ".query (" in caplog.messages[-1]
 
 
 async def test_function_that_waits_for_a_cpu_is_not_blamed(caplog, monkeypatch):
@@ -198,7 +209,7 @@ async def test_only_cpu_time_counts_while_the_watchdog_is_late(cpu_seconds, monk
     assert ("lack of CPU time" in monitor.record_pass().location) == (cpu_seconds < 0.1)
 
 
-async def test_sampled_frames_are_freed_after_the_stall():
+async def test_sampled_function_frees_its_variables_when_it_returns():
     monitor = watchdog.LoopMonitor("a@h", [])
 
     def stall():
@@ -207,8 +218,7 @@ async def test_sampled_frames_are_freed_after_the_stall():
         return weakref.ref(local)
 
     reference = stall()
-    monitor.record_pass()
-    gc.collect()
+    gc.collect()  # Here, the sampled stack includes the frame of `check`.
     assert reference() is None
 
 
