@@ -9,12 +9,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Callable, Collection
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
 
 import trio
 
 from barnacle_trio._util.callables import function_name, is_async
 from barnacle_trio._util.workarounds.thread_advice import is_no_loop_error
+
+T = TypeVar("T")
 
 _Variables: TypeAlias = dict[ContextVar[Any], Any]
 
@@ -46,17 +49,27 @@ def adapt_stream(wrapper: Callable[..., Any]) -> Callable[..., Any]:
     """Return an async function, which returns the wrapper's iterable."""
 
     async def start(*args: Any, **kwargs: Any) -> Any:
-        if trio.lowlevel.in_trio_task():
-            result, variables = await trio.to_thread.run_sync(_call, wrapper, args, kwargs)
-        else:
-            import asyncio
-
-            result, variables = await asyncio.to_thread(_call, wrapper, args, kwargs)
-
+        result, variables = await _run_in_own_thread(partial(_call, wrapper, args, kwargs))
         iterable = await _finish(result, variables)
         return _iterate(iterable) if isinstance(iterable, list | tuple) else iterable
 
     return start
+
+
+async def _run_in_own_thread(function: Callable[[], T]) -> T:
+    """Call a function in a thread, without waiting for the threads that the program is using."""
+    if trio.lowlevel.in_trio_task():
+        return await trio.to_thread.run_sync(function, limiter=trio.CapacityLimiter(1))
+
+    import asyncio
+    from concurrent.futures import ThreadPoolExecutor
+
+    loop = asyncio.get_running_loop()
+    executor = ThreadPoolExecutor(1)
+    try:
+        return await loop.run_in_executor(executor, copy_context().run, function)
+    finally:
+        executor.shutdown(wait=False)
 
 
 def _call(

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 
 import anyio
@@ -14,6 +15,7 @@ from barnacle_trio import RemoteError, remote
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 from tests.remote.shop import open_cluster, read
+from tests.support.process import WAIT_TIMEOUT
 
 wrapper_thread = ContextVar("wrapper_thread", default=None)
 
@@ -75,6 +77,28 @@ async def test_threads_and_context_on_trio():
 @in_loop
 async def test_threads_and_context_on_asyncio():
     await check_threads()
+
+
+async def test_stream_starts_while_trios_threads_are_busy():
+    trio.to_thread.current_default_thread_limiter().total_tokens = 1
+    async with open_cluster(stream) as (caller, _), trio.to_thread.current_default_thread_limiter():
+        with trio.fail_after(WAIT_TIMEOUT):
+            assert len(await read(caller, stream)) == 2
+
+
+@in_loop
+async def test_stream_starts_while_asyncios_threads_are_busy():
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    has_ended = threading.Event()
+
+    async with open_memory_nodes("a@h") as (node,), anyio.create_task_group() as tasks:
+        await tasks.start(node.serve, stream)
+        busy = loop.run_in_executor(None, has_ended.wait, WAIT_TIMEOUT)
+        assert len(await read(node, stream)) == 2
+        has_ended.set()
+        assert await busy
+        tasks.cancel_scope.cancel()
 
 
 async def test_a_hundred_calls_wait_concurrently():
