@@ -66,6 +66,7 @@ async def expect_failure(peer, *options):
     ("peer", "own", "state", "fragment"),
     [
         ("a@fd00::7", None, "ok", "fd00::7 is an IPv6 address"),
+        ("a@web1", "shop.web@web2", "warning", "BEAM nodes refuse the name shop.web@web2"),
         ("a@web1", "b@web2", "ok", "web1 is a short name, web2 is a short name"),
         ("a@10.0.0.7", "b@web1.example.com", "ok", "a long name"),
         ("a@127.0.0.1", "b@127.0.0.1", "ok", "an IPv4 address"),

@@ -41,7 +41,7 @@ _REPLY = struct.Struct(">cI16s")  # tag, challenge, digest
 _ACK = struct.Struct(">c16s")  # tag, digest
 _OLD_VERSION = 5
 _HOST_ONLY = re.compile(rb"[!-?A-~]*")  # A request for a dynamic name contains no '@'.
-_BEAM_BASENAME = re.compile(r"[A-Za-z0-9_-]+")  # A BEAM node answers any other with `nok`.
+BEAM_BASENAME = re.compile(r"[A-Za-z0-9_-]+")  # A BEAM node answers any other with `nok`.
 
 # The first two bytes of other protocols, which appear to us as the length of a huge message.
 _OTHER_PROTOCOLS = {
@@ -258,7 +258,7 @@ def _check_status(status: bytes, name: NodeName, own_name: NodeName) -> None:
     match status:
         case b"sok" | b"sok_simultaneous":
             return
-        case b"snok" if not _BEAM_BASENAME.fullmatch(own_name.basename):
+        case b"snok" if not BEAM_BASENAME.fullmatch(own_name.basename):
             raise HandshakeNok(
                 f"{name} declined the handshake: if it is a BEAM node, rename {own_name}, because "
                 "BEAM nodes accept only letters, digits, '_' and '-' before the '@'. "
