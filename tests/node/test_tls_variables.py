@@ -216,3 +216,24 @@ async def test_refused_command_gets_advice_that_works(lab, nursery):
 
         result = await barnacle("call", "nap", "0", env=env | {"BARNACLE_NAME": "ann@10.1.2.3"})
         assert (result.code, result.out) == (0, "0.0\n"), result
+
+
+@pytest.mark.parametrize("name", ["CERT", "KEY", "CA", "CHECK_NAME"])
+@pytest.mark.parametrize(
+    "rest", [" BARNACLE_TLS_PASSWORD=hunter2", ",BARNACLE_COOKIE=hunter2", "\nPGPASSWORD=hunter2"]
+)
+async def test_swallowed_variable_is_not_shown(monkeypatch, name, rest):
+    monkeypatch.setenv("BARNACLE_TLS_CERT", "node.pem")
+    monkeypatch.setenv("BARNACLE_TLS_CA", "ca.pem")
+    monkeypatch.setenv(f"BARNACLE_TLS_{name}", f"file.pem{rest}")
+    with pytest.raises(ConfigurationError, match=f"^BARNACLE_TLS_{name} .* quotes") as caught:
+        read_tls_variables()
+    assert "hunter2" not in str(caught.value)
+
+
+def test_existing_path_may_look_like_a_variable(monkeypatch, tmp_path):
+    path = tmp_path / "O=shop CN=web.pem"
+    path.touch()
+    monkeypatch.setenv("BARNACLE_TLS_CERT", str(path))
+    monkeypatch.setenv("BARNACLE_TLS_CA", str(path))
+    assert read_tls_variables().cert == path
