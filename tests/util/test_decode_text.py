@@ -23,3 +23,8 @@ def test_error_names_the_line_and_holds_no_content():
     with pytest.raises(ValueError, match=r"^line 2 is not UTF-8 text: save the file") as caught:
         decode_text(TEXT.encode("latin-1"))
     assert caught.value.__context__ is None
+
+
+def test_truncated_byte_order_mark_is_not_an_empty_file():
+    with pytest.raises(ValueError, match="line 1 is not UTF-8"):
+        decode_text(b"\xef\xbb")
