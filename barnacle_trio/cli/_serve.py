@@ -27,7 +27,7 @@ from ._modules import check_target, load_functions, reporting_user_errors
 from ._options import NodeFlags, RepeatedOption, StrategyOption, Verbose
 from ._shutdown import limiting_exit_after_error, warn_about_new_handlers
 from ._worker import UserProgram, run_worker
-from ._worker_log import complete_logging, protect_loggers
+from ._worker_log import complete_logging, protect_loggers, unmute_libraries
 from ._worker_settings import WorkerSettings, parse_limit, parse_page_address
 
 SERVE_HELP = """A module's functions are those that it decorates with `@remote`, and those that have
@@ -131,6 +131,8 @@ def _load_program(targets: Sequence[str], lifespan_target: str | None, verbose: 
 
     if lifespan is None:
         complete_logging(verbose)
+    else:
+        unmute_libraries()
     warn_about_new_handlers(default_handlers)
     return UserProgram(functions, lifespan, verbose, stop_handlers())
 

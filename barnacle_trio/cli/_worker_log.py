@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from barnacle_trio._errors import printable
-from barnacle_trio._util.workarounds.logging_config import keep_loggers_enabled
+from barnacle_trio._util.workarounds.logging_config import all_loggers, keep_loggers_enabled
 
 _LIBRARY = "barnacle_trio"
 
@@ -18,6 +18,23 @@ def protect_loggers() -> None:
     keep_loggers_enabled(_LIBRARY)
 
 
+def unmute_libraries() -> None:
+    """Print the records of the packages that have a `NullHandler`, until the root has a handler.
+
+    They may say why a lifespan does not start. The lifespan may still configure the root logger.
+    """
+    if logging.root.handlers:
+        return
+
+    handler = _create_handler()
+    handler.addFilter(lambda _record: not logging.root.handlers)
+    for name, logger in all_loggers().items():
+        if any(isinstance(existing, logging.NullHandler) for existing in logger.handlers):
+            package = logging.getLogger(name.partition(".")[0])
+            if package.propagate:
+                package.addHandler(handler)
+
+
 def complete_logging(verbosity: int) -> None:
     """Add what the user's modules and lifespan have not configured.
 
@@ -25,9 +42,7 @@ def complete_logging(verbosity: int) -> None:
     """
     if not logging.root.handlers:
         # `logging.lastResort` would not do: it misses the libraries that have a `NullHandler`.
-        handler = logging.StreamHandler()
-        handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
-        logging.root.addHandler(handler)
+        logging.root.addHandler(_create_handler())
 
     if verbosity:
         logging.getLogger(_LIBRARY).setLevel(logging.DEBUG if verbosity > 1 else logging.INFO)
@@ -38,6 +53,12 @@ def ignore_being_alone() -> None:
     logging.getLogger(f"{_LIBRARY}.barnacle").addFilter(
         lambda record: getattr(record, "barnacle.event", None) != "alone"
     )
+
+
+def _create_handler() -> logging.Handler:
+    handler = logging.StreamHandler()
+    handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    return handler
 
 
 class _EscapingFormatter(logging.Formatter):

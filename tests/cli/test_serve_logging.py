@@ -80,6 +80,18 @@ async def test_library_with_a_null_handler_is_heard(tmp_path):
     assert log.count("ERROR lib: no route") == 1
 
 
+@pytest.mark.parametrize(
+    ("config", "line"), [("pass", "ERROR lib.pool: no route"), (BASIC_CONFIG, "mine: no route")]
+)
+async def test_library_with_a_null_handler_is_heard_in_the_lifespan(tmp_path, config, line):
+    module = (
+        "for name in 'lib', 'lib.pool': logging.getLogger(name).addHandler(logging.NullHandler())"
+    )
+    call = "logging.getLogger('lib.pool').error('no route')"
+    log = await log_of(tmp_path, module=module, lifespan=f"{config}; {call}", call=call)
+    assert log.count(line) == log.count(": no route") == 2
+
+
 async def test_functions_of_logging_are_not_replaced(tmp_path):
     functions = "logging.basicConfig, logging.config.dictConfig, logging.config.fileConfig"
     call = f"logging.error([f.__globals__['__name__'] for f in ({functions})])"
