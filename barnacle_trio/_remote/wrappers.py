@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
@@ -16,6 +17,7 @@ import trio
 
 from barnacle_trio._util.callables import function_name, is_async
 from barnacle_trio._util.workarounds.thread_advice import is_no_loop_error
+from .invocation import Around
 
 T = TypeVar("T")
 
@@ -45,11 +47,18 @@ def adapt_call(wrapper: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def adapt_stream(wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    """Return an async function, which returns the wrapper's iterable."""
+def adapt_stream(wrapper: Callable[..., Any], around: Around | None) -> Callable[..., Any]:
+    """Return an async function, which returns the wrapper's iterable.
+
+    ``around`` encloses the wrapper in its thread, as it does a plain function.
+    """
+
+    def call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, _Variables]:
+        with (around or nullcontext)():
+            return _call(wrapper, args, kwargs)
 
     async def start(*args: Any, **kwargs: Any) -> Any:
-        result, variables = await _run_in_own_thread(partial(_call, wrapper, args, kwargs))
+        result, variables = await _run_in_own_thread(partial(call, args, kwargs))
         iterable = await _finish(result, variables)
         return _iterate(iterable) if isinstance(iterable, list | tuple) else iterable
 

@@ -5,6 +5,7 @@ import functools
 import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 import anyio
@@ -99,6 +100,21 @@ async def test_stream_starts_while_asyncios_threads_are_busy():
         has_ended.set()
         assert await busy
         tasks.cancel_scope.cancel()
+
+
+async def test_wrapper_of_a_stream_is_enclosed_like_a_plain_function(nursery):
+    enclosed = []
+
+    @contextmanager
+    def around():  # `barnacle serve` closes Django's connections in this way.
+        yield
+        enclosed.append(threading.get_ident())
+
+    async with open_memory_nodes("a@h") as (node,):
+        serve = node._runtime.function_server.serve
+        await nursery.start(functools.partial(serve, [stream], loop=None, around=around))
+        of_wrapper, _ = await read(node, stream)
+    assert enclosed == [of_wrapper]
 
 
 async def test_a_hundred_calls_wait_concurrently():
