@@ -107,7 +107,7 @@ async def test_blocked_node_stays_connected(secure, size, tmp_path, caplog):
     async with open_both(Lab(tmp_path).options() if secure else None, queued) as (node, other):
         assert await node.call(("work", other.name), 3.5) == b"done"
         assert node.status().peers[other.name].downs == 0
-        await until(lambda: any("by compute (" in event.text for event in other.status().events))
+        await until(lambda: " s by compute (" in caplog.text)  # The event, after the stall.
     [warning] = [message for message in caplog.messages if "is blocked by compute (" in message]
     assert "handle (" in warning.partition("called by ")[2]
 
