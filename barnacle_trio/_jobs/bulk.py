@@ -317,6 +317,7 @@ class JobResults(trio.abc.ReceiveChannel[Job[Result]]):
 
     def clone(self) -> JobResults[Result]:
         """Return another handle for the same results."""
+        self._thread.check()
         return JobResults(self._channel.clone(), self._feeder)
 
     def statistics(self) -> trio.MemoryChannelStatistics:
@@ -325,10 +326,12 @@ class JobResults(trio.abc.ReceiveChannel[Job[Result]]):
 
     def close(self) -> None:
         """Close this handle."""
+        self._thread.check()
         self._channel.close()
 
     async def aclose(self) -> None:
         """Close this handle."""
+        self._thread.check()
         await self._channel.aclose()
 
     def __enter__(self) -> Self:
