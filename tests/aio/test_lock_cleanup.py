@@ -1,14 +1,17 @@
 """A node that leaves does not interrupt the cleanup code of a lock's block on asyncio."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
 
-from barnacle_trio import Atom, aio, epmd
+from barnacle_trio import Atom, PeerUnreachable, aio, epmd
+from barnacle_trio._global import locks
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
+from tests.support.beam import COOKIE, unique
 from tests.support.memory_pairs import A, B
 
 LONG_GRACE = 600  # seconds. A drain that waits for this runs into the timeout of the test.
@@ -26,6 +29,12 @@ async def lead(node, is_leading, log, *, cleanup=0.3, name="leader"):
         finally:
             await asyncio.sleep(cleanup)
             log.append("saved")
+
+
+async def run_in_task_groups(function, depth=3):
+    """Nest task groups, so that a cancellation needs several passes to reach ``function``."""
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(run_in_task_groups(function, depth - 1) if depth else function())
 
 
 async def start(function, node, *args, **options):
@@ -112,9 +121,8 @@ async def test_lock_in_a_task_group_of_other_work_is_cancelled_once(outer):
     log = []
 
     async def supervise(node, is_leading):
-        async def run_children(depth=3):
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(run_children(depth - 1) if depth else lead(node, is_leading, log))
+        async def run_children():
+            await run_in_task_groups(partial(lead, node, is_leading, log))
 
         if outer == "singleton":
             await node.run_singleton(Atom("job"), aio.in_asyncio(run_children))
@@ -155,3 +163,67 @@ async def test_block_that_has_lost_its_lock_can_be_cancelled_while_the_node_is_o
             leader.cancel()
             await asyncio.wait([leader, drain], timeout=10)
             assert leader.cancelled()
+
+
+# -- a client loses its last peer ------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def open_worker_and_client():
+    async with (
+        aio.open_node(unique("worker"), cookie=COOKIE) as worker,
+        aio.open_client_node(epmd([worker.name]), cookie=COOKIE) as client,
+    ):
+        await client.connect(worker.name)
+        yield worker, client
+
+
+@in_loop
+async def test_cancelled_block_finishes_while_its_client_loses_the_lock(monkeypatch):
+    monkeypatch.setattr(locks, "LOST_LOCK_CLEANUP_TIMEOUT", LONG_GRACE)
+    log = []
+
+    async def outlast_the_worker(client, is_leading):
+        async with client.lock("leader"):
+            try:
+                is_leading.set()
+                await wait_forever()
+            finally:
+                await worker.drain()
+                await asyncio.sleep(0.3)
+                log.append("saved")
+
+    async with open_worker_and_client() as (worker, client):
+        leader = await start(outlast_the_worker, client)
+        leader.cancel()
+        await asyncio.wait([leader])
+
+    assert leader.cancelled()
+    assert log == ["saved"]
+
+
+@in_loop
+async def test_lost_lock_in_a_task_group_of_another_is_cancelled_once():
+    log = []
+
+    async def supervise(client, is_leading):
+        async with client.lock("outer"):
+            await run_in_task_groups(partial(lead, client, is_leading, log))
+
+    async with open_worker_and_client() as (worker, client):
+        task = await start(supervise, client)
+        await worker.drain()
+        with pytest.raises(PeerUnreachable, match="has lost the lock"):
+            await task
+    assert log == ["saved"]
+
+
+@in_loop
+async def test_lost_lock_stops_a_block_that_survived_a_cancellation(monkeypatch):
+    monkeypatch.setattr(locks, "LOST_LOCK_CLEANUP_TIMEOUT", 0.2)
+    async with open_worker_and_client() as (worker, client):
+        leader = await start(lead, client, [], cleanup=LONG_GRACE)
+        leader.cancel()
+        await worker.drain()
+        await asyncio.wait([leader])
+    assert leader.cancelled()
