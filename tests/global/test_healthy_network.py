@@ -307,6 +307,23 @@ async def test_client_keeps_its_lock_until_the_last_peer_leaves(network, autojum
     assert steps == ["one peer is left"]
 
 
+async def test_client_asks_a_new_peer_again_after_a_contender_left(network, autojump_clock):
+    async with (
+        network.open_node(OLD) as old,
+        network.open_node(NEW) as new,
+        open_client(network, CALLER) as client,
+    ):
+        await client.connect(OLD)
+        async with client.lock(NAME):
+            async with new.lock(NAME):  # as during a waiter's attempt, which `old` will refuse
+                await client.connect(NEW)
+                await wait_all_tasks_blocked()
+            await trio.sleep(2)
+            await old.drain()
+            async with new.lock(NAME, wait=False) as held:
+                assert not held
+
+
 async def test_peer_that_refused_the_lock_does_not_protect_it(network, autojump_clock):
     async with (
         network.open_node(OLD) as old,
