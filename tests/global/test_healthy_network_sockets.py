@@ -16,6 +16,8 @@ from barnacle_trio import (
     RemoteError,
     aio,
     epmd,
+    open_barnacle,
+    open_client_node,
     open_node,
 )
 from barnacle_trio._errors import leaf_exceptions
@@ -108,6 +110,35 @@ async def test_program_with_both_ports_is_left_alone(monkeypatch):
         for read in server.accept, partial(udp.recv, 1):
             with pytest.raises(BlockingIOError):
                 read()
+
+
+@pytest.mark.parametrize("starts_first", [True, False])
+async def test_client_finds_a_replacement_before_its_next_round(starts_first, monkeypatch):
+    rarely_polling = partial(open_barnacle, poll_interval=10 * WAIT_TIMEOUT)
+    monkeypatch.setattr("barnacle_trio._client.node.open_barnacle", rarely_polling)
+
+    async def list_workers(_local):
+        return [worker.name for worker in listed]
+
+    async with (
+        open_node(unique("first"), cookie=COOKIE) as first,
+        open_node(unique("second"), cookie=COOKIE) as second,
+        open_node(unique("new"), cookie=COOKIE) as new,
+    ):
+        listed = {first, second}
+        async with open_client_node(list_workers, cookie=COOKIE) as client:
+            await until(lambda: len(client.nodes.value) == 2)
+            async with client.lock("x"):
+                listed = {second, new} if starts_first else {second}
+                await first.drain()
+                await trio.sleep(0.2)
+                listed = {second, new}
+                await until(lambda: new.name in client.nodes.value)
+                await client.ping(new.name)  # Its reply follows that to the request for the lock.
+
+                await second.drain()
+                async with new.lock("x", wait=False) as held:
+                    assert not held
 
 
 def test_asyncio_client_loses_its_lock_with_its_last_peer():
