@@ -8,6 +8,9 @@ Many grants that each ask only for what fits keep the slots busy. But they put m
 network together, and on a slow link those messages queue until their calls time out. So a worker
 splits the demand into more grants only for as long as the answers keep arriving promptly, much as
 TCP opens its congestion window.
+
+On a fast link, a grant, its message and its turn cost more than the transfer of a large argument.
+There, the same window is divided into fewer and larger messages.
 """
 
 from __future__ import annotations
@@ -20,22 +23,35 @@ from .protocol import ENTRY_BYTES, SHARED_MESSAGE_BYTES
 SAMPLED_JOBS = 200
 # An answer is late if it takes this many seconds longer than the submitter's quickest answer.
 MAX_QUEUE_SECONDS = 0.05
+# Answers grow up to this size, as long as the link needs at most this many seconds for each.
+MAX_ANSWER_BYTES = 512 * 1024
+MAX_TRANSFER_SECONDS = 0.005
 
 
 class GrantSize:
-    """Limits the size of the grants to one submitter, judging by its earlier answers."""
+    """Limits the size of the grants to one submitter, judging by its earlier answers.
+
+    Attributes:
+      target_bytes: how many bytes the jobs of the next answer may have together.
+    """
 
     def __init__(self) -> None:
+        self.target_bytes = SHARED_MESSAGE_BYTES
         self._sampled_jobs = 0
         self._bytes_per_job = 0.0
         self._min_delay = math.inf
-        self._max_parts = 1.0  # Into how many grants the demand may be split.
+        self._window_bytes = SHARED_MESSAGE_BYTES  # For the answers to all open grants.
+
+    @property
+    def _max_parts(self) -> float:
+        """Into how many grants the demand may be split."""
+        return max(1.0, self._window_bytes / self.target_bytes)
 
     def limit(self, total: int) -> int:
         """Return the most jobs for one grant, if all open grants may ask for ``total`` jobs."""
         if not self._sampled_jobs:
             return total
-        fitting = max(1, int(SHARED_MESSAGE_BYTES / self._bytes_per_job))
+        fitting = max(1, int(self.target_bytes / self._bytes_per_job))
         return max(fitting, int(total / self._max_parts))
 
     def record_answer(self, sizes: list[int], delay: float, open_grants: int) -> None:
@@ -44,13 +60,25 @@ class GrantSize:
         ``sizes`` has the bytes of each job's argument, and must not be empty. ``open_grants``
         counts the submitter's unanswered grants, including this one.
         """
+        answer_bytes = sum(sizes) + len(sizes) * ENTRY_BYTES
         self._sampled_jobs = max(len(sizes), min(self._sampled_jobs + len(sizes), SAMPLED_JOBS))
-        mean_bytes = sum(sizes) / len(sizes) + ENTRY_BYTES
+        mean_bytes = answer_bytes / len(sizes)
         self._bytes_per_job += (mean_bytes - self._bytes_per_job) * len(sizes) / self._sampled_jobs
 
+        self._adjust_window(answer_bytes, delay, open_grants)
+        self._adjust_target(answer_bytes, delay / open_grants)
+
+    def _adjust_window(self, answer_bytes: int, delay: float, open_grants: int) -> None:
+        step = max(SHARED_MESSAGE_BYTES, min(answer_bytes, self.target_bytes))
         self._min_delay = min(self._min_delay, delay)
         if delay > self._min_delay + MAX_QUEUE_SECONDS:
-            # If all answers are late, this halves the number in one round trip.
-            self._max_parts = max(1.0, self._max_parts - 0.5)
-        elif self._max_parts < 2 * open_grants:  # A few prompt answers say nothing about many.
-            self._max_parts += 1
+            # If all answers are late, this halves the window in one round trip.
+            self._window_bytes = max(SHARED_MESSAGE_BYTES, self._window_bytes - step // 2)
+        elif self._window_bytes < 2 * open_grants * step:  # A few answers say nothing about many.
+            self._window_bytes += step
+
+    def _adjust_target(self, answer_bytes: int, transfer_seconds: float) -> None:
+        if transfer_seconds > MAX_TRANSFER_SECONDS:
+            self.target_bytes = max(self.target_bytes // 2, SHARED_MESSAGE_BYTES)
+        elif 2 * answer_bytes > self.target_bytes:  # A small answer says nothing about large ones.
+            self.target_bytes = min(2 * self.target_bytes, MAX_ANSWER_BYTES)

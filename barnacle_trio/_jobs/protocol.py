@@ -54,7 +54,8 @@ FAILURE = Atom("failure")
 BUSY = Atom("busy")
 INFINITY = Atom("infinity")
 
-# The maximum size of a message that combines several jobs or results. Every node accepts this size.
+# The maximum size of a message that combines several jobs or results, unless a grant allows more.
+# Every node accepts this size.
 SHARED_MESSAGE_BYTES = 32 * 1024
 # Upper bounds for the overhead besides the payloads: per message, and per job or result in it.
 ENVELOPE_BYTES = 1024

@@ -11,6 +11,7 @@ from barnacle_trio._execution import executor, shared_tasks
 from barnacle_trio._jobs import bulk
 from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._node.node import runtime_of
+from barnacle_trio.testing import _memory
 from tests.lab.calls.network import Network, Pipe
 from tests.remote.shop import CALLER, read, tokens
 
@@ -36,9 +37,9 @@ async def maybe_sleep(seconds: int) -> None:
 
 
 @asynccontextmanager
-async def open_distant(*functions, workers=1):
-    """Yield a caller and its workers, `ROUND_TRIP` away."""
-    network = Network(ROUND_TRIP / 2)
+async def open_distant(*functions, workers=1, round_trip=ROUND_TRIP):
+    """Yield a caller and its workers, which are ``round_trip`` seconds away."""
+    network = Network(round_trip / 2)
     async with AsyncExitStack() as stack:
         names = [CALLER, *(f"w{number}@h" for number in range(workers))]
         nodes = [await stack.enter_async_context(network.open_node(name)) for name in names]
@@ -169,6 +170,20 @@ async def test_quick_calls_with_large_arguments_use_every_slot(autojump_clock, m
     later = finished_at[300:]
     round_trips = (later[-1] - later[0]) / ROUND_TRIP
     assert round_trips <= len(later) / slots / 4
+
+
+@pytest.mark.usefixtures("quick_calls")
+@pytest.mark.parametrize("max_message", [100_000, 10_000_000])
+async def test_large_arguments_share_messages_on_a_fast_link(
+    autojump_clock, monkeypatch, max_message
+):
+    monkeypatch.setattr(_memory, "MAX_MESSAGE", max_message)
+    lengths = range(20_000, 20_300)
+    served = size.implement(size.implementation, max_concurrent=1)
+    async with open_distant(served, round_trip=0.001) as (caller, worker):
+        async with caller.run_many(size, map(bytes, lengths)) as done:
+            assert [job.result async for job in done] == list(lengths)
+        assert worker.status().node.received_messages < len(lengths) * 0.75
 
 
 @pytest.mark.usefixtures("quick_calls")
