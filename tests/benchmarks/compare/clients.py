@@ -1,8 +1,9 @@
 """The measurements, for any library. A client runs in its own process, and obeys `race`.
 
 A subclass provides ``caller(function)``, which returns a callable of one argument. It may provide
-``many(function, arguments)`` and ``items(function, count)``, which iterate over orders, and
-``lengths(function, payloads)``, which returns the length of each payload.
+``many(function, arguments)``, ``many_in_chunks(function, arguments)`` and
+``items(function, count)``, which iterate over orders, and ``lengths(function, payloads)``, which
+returns the length of each payload.
 
 A measurement makes ``count`` operations, checks their results, and returns the seconds for one.
 """
@@ -59,6 +60,12 @@ class BlockingClient:
         assert sum(order.cents >= 0 for order in self.many(function, orders(count))) == count
         return (perf_counter() - started_at) / count
 
+    def in_chunks(self, function, count):
+        started_at = perf_counter()
+        results = self.many_in_chunks(function, orders(count))
+        assert sum(order.cents >= 0 for order in results) == count
+        return (perf_counter() - started_at) / count
+
     def in_bulk_with_payloads(self, function, count):
         started_at = perf_counter()
         assert self.lengths(function, repeat(PAYLOAD, count)) == [len(PAYLOAD)] * count
@@ -71,7 +78,7 @@ class BlockingClient:
 
 
 class AsyncClient:
-    """Here, ``many`` and ``items`` return a list of the orders' cents."""
+    """Here, ``many``, ``many_in_chunks`` and ``items`` return a list of the orders' cents."""
 
     run_in_thread = staticmethod(asyncio.to_thread)
 
@@ -110,6 +117,11 @@ class AsyncClient:
     async def in_bulk(self, function, count):
         started_at = perf_counter()
         assert len(await self.many(function, orders(count))) == count
+        return (perf_counter() - started_at) / count
+
+    async def in_chunks(self, function, count):
+        started_at = perf_counter()
+        assert len(await self.many_in_chunks(function, orders(count))) == count
         return (perf_counter() - started_at) / count
 
     async def in_bulk_with_payloads(self, function, count):

@@ -4,6 +4,7 @@ import asyncio
 import platform
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
 from tests.benchmarks.compare.programs import COOKIE, HOST, START_TIMEOUT
 from tests.benchmarks.compare.settings import SETTING, start_tracing, with_bare_spans
 from tests.benchmarks.compare.values import ORDER, Model, Order, Row, discount, orders
+from tests.benchmarks.compare.workloads import CHUNK_SIZE
 
 OPTIONS = {"cookie": COOKIE, "max_message": 256 << 20}
 
@@ -36,6 +38,16 @@ async def coroutine(order: Order) -> Order:
 @remote(in_process=True)
 def process(order: Order) -> Order:
     return discount(order)
+
+
+@remote
+def plain_chunk(chunk: list[Order]) -> list[Order]:
+    return [discount(order) for order in chunk]
+
+
+@remote(in_process=True)
+def process_chunk(chunk: list[Order]) -> list[Order]:
+    return [discount(order) for order in chunk]
 
 
 @remote
@@ -76,9 +88,25 @@ async def coroutine_items(count: int) -> AsyncIterator[Order]:
 
 FUNCTIONS = {
     function.__name__: function
-    for function in (plain, coroutine, process, plain_length, coroutine_length, rows, models, array)
+    for function in (
+        plain,
+        coroutine,
+        process,
+        plain_chunk,
+        process_chunk,
+        plain_length,
+        coroutine_length,
+        rows,
+        models,
+        array,
+    )
 }
 STREAMS = {"plain": plain_items, "coroutine": coroutine_items}
+
+
+def chunks_of(iterator):
+    while chunk := list(islice(iterator, CHUNK_SIZE)):
+        yield chunk
 
 
 class AsyncioClient(AsyncClient):
@@ -99,6 +127,10 @@ class AsyncioClient(AsyncClient):
     async def many(self, function, arguments):
         async with self.node.run_many(FUNCTIONS[function], arguments) as done:
             return [job.result.cents async for job in done]
+
+    async def many_in_chunks(self, function, arguments):
+        async with self.node.run_many(FUNCTIONS[function], chunks_of(arguments)) as done:
+            return [order.cents async for job in done for order in job.result]
 
     async def lengths(self, function, payloads):
         async with self.node.run_many(FUNCTIONS[function], payloads) as done:
@@ -130,6 +162,9 @@ class Client(BlockingClient):
         with self.client.run_many(FUNCTIONS[function], arguments) as done:
             for job in done:
                 yield job.result
+
+    def many_in_chunks(self, function, arguments):
+        return chain.from_iterable(self.many(function, chunks_of(arguments)))
 
     def lengths(self, function, payloads):
         return list(self.many(function, payloads))

@@ -4,9 +4,9 @@ from concurrent.futures import ProcessPoolExecutor
 
 from tests.benchmarks.compare.clients import BlockingClient
 from tests.benchmarks.compare.values import ORDER, discount
+from tests.benchmarks.compare.workloads import CHUNK_SIZE
 
 PROCESSES = 2
-CHUNK_SIZE = 200
 
 
 class Client(BlockingClient):
@@ -18,6 +18,8 @@ class Client(BlockingClient):
 
     def many(self, _function, arguments):
         return self.pool.map(discount, arguments, chunksize=CHUNK_SIZE)
+
+    many_in_chunks = many
 
 
 def client():

@@ -6,6 +6,7 @@ from tests.benchmarks.compare.programs import COOKIE, HOST
 
 TASKS = 100
 THREADS = 16
+CHUNK_SIZE = 200
 GRPC_PORT = 28001
 PYRO_PORT = 28005
 
@@ -157,10 +158,20 @@ WORKLOADS = [
     ),
     Workload(
         "many",
+        f"run_many of chunks of {CHUNK_SIZE}, as in the process pool",
+        "in_chunks",
+        ours=beside("process pool"),
+        goal=1,
+        functions=("plain_chunk",),
+        step=CHUNK_SIZE,
+        length=3,
+    ),
+    Workload(
+        "many",
         "run_many with arguments of 20 KB",
         "in_bulk_with_payloads",
         ours=beside("gRPC"),
-        goal=None,
+        goal=1,
         functions=("plain_length", "coroutine_length"),
         length=3,
     ),
@@ -179,6 +190,16 @@ WORKLOADS = [
         ours=beside("process pool", ("Trio", "blocking")),
         goal=4,
         functions=("process",),
+        length=3,
+    ),
+    Workload(
+        "processes",
+        f"in_process, run_many of chunks of {CHUNK_SIZE}, as in the process pool",
+        "in_chunks",
+        ours=beside("process pool", ("Trio", "blocking")),
+        goal=1,
+        functions=("process_chunk",),
+        step=CHUNK_SIZE,
         length=3,
     ),
     Workload(
