@@ -25,7 +25,7 @@ SAMPLED_JOBS = 200
 MAX_QUEUE_SECONDS = 0.05
 # Answers grow up to this size, as long as the link needs at most this many seconds for each.
 MAX_ANSWER_BYTES = 512 * 1024
-MAX_TRANSFER_SECONDS = 0.005
+MAX_TRANSFER_SECONDS = 0.02
 
 
 class GrantSize:
@@ -54,11 +54,14 @@ class GrantSize:
         fitting = max(1, int(self.target_bytes / self._bytes_per_job))
         return max(fitting, int(total / self._max_parts))
 
-    def record_answer(self, sizes: list[int], delay: float, open_grants: int) -> None:
+    def record_answer(
+        self, sizes: list[int], delay: float, open_grants: int, position: int
+    ) -> None:
         """Record an answer that arrived ``delay`` seconds after its grant was sent.
 
         ``sizes`` has the bytes of each job's argument, and must not be empty. ``open_grants``
-        counts the submitter's unanswered grants, including this one.
+        counts the submitter's unanswered grants, including this one. ``position`` is what that
+        count was when the grant was sent, so the link has carried that many answers in ``delay``.
         """
         answer_bytes = sum(sizes) + len(sizes) * ENTRY_BYTES
         self._sampled_jobs = max(len(sizes), min(self._sampled_jobs + len(sizes), SAMPLED_JOBS))
@@ -66,7 +69,7 @@ class GrantSize:
         self._bytes_per_job += (mean_bytes - self._bytes_per_job) * len(sizes) / self._sampled_jobs
 
         self._adjust_window(answer_bytes, delay, open_grants)
-        self._adjust_target(answer_bytes, delay / open_grants)
+        self._adjust_target(answer_bytes, delay / position)
 
     def _adjust_window(self, answer_bytes: int, delay: float, open_grants: int) -> None:
         step = max(SHARED_MESSAGE_BYTES, min(answer_bytes, self.target_bytes))
@@ -78,7 +81,8 @@ class GrantSize:
             self._window_bytes += step
 
     def _adjust_target(self, answer_bytes: int, transfer_seconds: float) -> None:
+        is_full = 2 * answer_bytes > self.target_bytes  # A small answer says little about the link.
         if transfer_seconds > MAX_TRANSFER_SECONDS:
             self.target_bytes = max(self.target_bytes // 2, SHARED_MESSAGE_BYTES)
-        elif 2 * answer_bytes > self.target_bytes:  # A small answer says nothing about large ones.
+        elif is_full and 2 * transfer_seconds <= MAX_TRANSFER_SECONDS:
             self.target_bytes = min(2 * self.target_bytes, MAX_ANSWER_BYTES)

@@ -48,6 +48,7 @@ class Grant:
     turn: Turn | None
     sent_at: float
     is_advance: bool = False
+    position: int = 1  # Among the reservation's unanswered grants, when it was sent.
 
 
 @dataclass(eq=False, slots=True)

@@ -14,7 +14,7 @@ from barnacle_trio._jobs.protocol import SHARED_MESSAGE_BYTES
 TOTAL = 400
 PROMPT = 0.02
 LATE = PROMPT + 2 * MAX_QUEUE_SECONDS
-FAST = MAX_TRANSFER_SECONDS / 2
+FAST = MAX_TRANSFER_SECONDS / 4
 SLOW = MAX_TRANSFER_SECONDS * 2
 
 
@@ -26,12 +26,13 @@ def small_answers(monkeypatch):
 
 def answer(size, sizes, *, times, delay=PROMPT, open_grants=TOTAL):
     for _ in range(times):
-        size.record_answer(sizes, delay, open_grants)
+        size.record_answer(sizes, delay, open_grants, position=open_grants)
 
 
 def answer_in_full(size, *, times, delay, open_grants=1):
     for _ in range(times):
-        size.record_answer([20_000] * (size.target_bytes // 20_000), delay, open_grants)
+        sizes = [20_000] * (size.target_bytes // 20_000)
+        answer(size, sizes, times=1, delay=delay, open_grants=open_grants)
 
 
 def test_first_grant_is_not_limited():
@@ -94,6 +95,12 @@ def test_answers_that_share_a_long_round_trip_grow():
     size = GrantSize()
     answer_in_full(size, times=10, delay=20 * FAST, open_grants=20)
     assert size.target_bytes == MAX_ANSWER_BYTES
+
+
+def test_first_answer_to_a_burst_of_grants_has_had_the_link_to_itself():
+    size = GrantSize()
+    size.record_answer([20_000], SLOW, open_grants=100, position=1)
+    assert size.target_bytes == SHARED_MESSAGE_BYTES
 
 
 def test_small_answers_do_not_prove_that_the_link_is_fast():
