@@ -24,7 +24,7 @@ from barnacle_trio.etf._terms import Encoded
 from ._operation import ItemIterator, Loop, Operation, ReadAhead, iterate_blocking
 
 # Limits for the arguments that the thread reads in one batch. Results wait meanwhile.
-MAX_READ_BYTES = 64 * 1024
+MAX_READ_BYTES = 512 * 1024
 MAX_READ_SECONDS = 0.002
 # The results that the loop forwards in one batch. Their size no longer counts against the buffer.
 MAX_FORWARDED_RESULTS = 256
