@@ -1,4 +1,4 @@
-"""The event loop waits briefly for a call, or a chain of calls, that is alone in the shared thread."""
+"""The event loop waits briefly for a call or a chain that is alone in the shared thread."""
 
 import threading
 import time
@@ -103,6 +103,6 @@ async def test_chain_outlasts_the_wait_of_the_loop(executor, monkeypatch):
 
 async def test_loop_finishes_a_call_in_the_middle_of_a_chain(executor, monkeypatch):
     monkeypatch.setattr(thread_pool, "HANDOFF_TIMEOUT", 0.05)
-    results = submit_chain(executor, int, lambda: trio.sleep(0), str)
+    results = submit_chain(executor, int, trio.lowlevel.checkpoint, str)
 
     await until(lambda: results == [(0, 0), (1, None), (2, "")])
