@@ -79,7 +79,7 @@ class Reconnects:
         adapter = self._connected.pop(change.node, None)
         if adapter is not None and change.reason != "left":
             self._lost[adapter] = None
-            # A group merges its changes, which would hide a quick return. So start anew.
+            # A group merges its changes, which would hide a quick return. So watch it again.
             self._watch_scope.cancel()
 
     def _handle_return(self, adapter: Pid) -> None:
