@@ -203,7 +203,16 @@ class Program:
 
     def freeze(self):
         """Suspend the program. Its connections stay open."""
-        self._inspect().suspend()
+        import psutil
+
+        process = self._inspect()
+        process.suspend()
+        # One thread receives the signal and stops the others, which keep running until it has.
+        for thread in process.threads() if sys.platform == "linux" else ():
+            with suppress(psutil.NoSuchProcess):
+                status = psutil.Process(thread.id).status
+                while status() in (psutil.STATUS_RUNNING, psutil.STATUS_SLEEPING):
+                    os.sched_yield()
 
     def thaw(self):
         """Resume the program after `freeze`."""
