@@ -13,8 +13,10 @@ from tests.support.process import WAIT_TIMEOUT
 pytestmark = [pytest.mark.real_time, needs_posix("they send SIGTERM, or fork")]
 
 PROGRAM = """
-import asyncio, multiprocessing, time, trio
+import asyncio, multiprocessing, time, trio, warnings
 from barnacle_trio.testing import open_memory_nodes
+
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 
 async def main():
     async with open_memory_nodes("a@127.0.0.1") as (node,), node.drain_on_signal():

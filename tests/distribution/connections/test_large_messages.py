@@ -16,6 +16,7 @@ from tests.support.cluster_lab import open_nodes
 from tests.support.epmd_lab import read_all
 from tests.support.gen_server_players import echo, serving
 from tests.support.intruder import open_intruder, reachable_node
+from tests.support.process import until
 from tests.support.puppets import open_stage
 
 MIB = 1024 * 1024
@@ -256,4 +257,6 @@ async def test_backpressure_from_stalled_peer(monkeypatch):
             await node.send(peer.pid(2), large)
             await connection.writer.flush()
             assert connection.writer._queue.bulk_bytes == connection.writer._queue.frame_bytes == 0
+            # Otherwise, the node would rightly report at its end that the peer has lost messages.
+            await until(lambda: not connection.writer.has_undelivered())
             nursery.cancel_scope.cancel()
