@@ -285,7 +285,7 @@ def test_field_that_a_model_computes_on_demand_is_sent():
 
 
 DEEP_RECORDS = """
-import sys, threading
+import os, sys, threading
 from dataclasses import dataclass
 from barnacle_trio import from_term, to_term
 
@@ -297,7 +297,10 @@ def convert():
     link = Link({empty})
     for _ in range(2000):
         link = Link({wrapped})
-    print(type(from_term(to_term(link, Link), Link)).__name__)
+    term = to_term(link, Link)
+    copy = from_term(term, Link)
+    print(type(copy).__name__, flush=True)
+    os._exit(0)  # Python 3.13 itself needs a larger stack to free these values.
 
 to_term(Link({empty}), Link)
 sys.setrecursionlimit(100_000)
