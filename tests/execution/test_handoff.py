@@ -106,3 +106,28 @@ async def test_loop_finishes_a_call_in_the_middle_of_a_chain(executor, monkeypat
     results = submit_chain(executor, int, trio.lowlevel.checkpoint, str)
 
     await until(lambda: results == [(0, 0), (1, None), (2, "")])
+
+
+@pytest.mark.parametrize("delivery_interval", [10, -1], ids=["never due", "always due"])
+@pytest.mark.parametrize("length", [1, 3])
+async def test_other_tasks_run_while_each_result_starts_the_next_chain(
+    executor, monkeypatch, length, delivery_interval
+):
+    monkeypatch.setattr(thread_pool, "DELIVERY_INTERVAL", delivery_interval)
+    chains = 100
+    results = []
+
+    def submit_next():
+        executor.submit_serial([((int,), copy_context()) for _ in range(length)], on_done)
+
+    def on_done(index, result):
+        if index == length - 1:
+            results.append(result)
+            if len(results) < chains:
+                submit_next()
+
+    submit_next()
+    while len(results) < chains:
+        finished_before = len(results)
+        await trio.lowlevel.checkpoint()
+        assert len(results) - finished_before < chains / 10
