@@ -26,7 +26,9 @@ def small_answers(monkeypatch):
 
 def answer(size, sizes, *, times, delay=PROMPT, open_grants=TOTAL):
     for _ in range(times):
-        size.record_answer(sizes, delay, open_grants, position=open_grants)
+        size.record_answer(
+            sizes, delay, open_grants=open_grants, position=open_grants, slots=1, decode_seconds=0
+        )
 
 
 def answer_in_full(size, *, times, delay, open_grants=1):
@@ -99,7 +101,7 @@ def test_answers_that_share_a_long_round_trip_grow():
 
 def test_first_answer_to_a_burst_of_grants_has_had_the_link_to_itself():
     size = GrantSize()
-    size.record_answer([20_000], SLOW, open_grants=100, position=1)
+    size.record_answer([20_000], SLOW, open_grants=100, position=1, slots=1, decode_seconds=0)
     assert size.target_bytes == SHARED_MESSAGE_BYTES
 
 

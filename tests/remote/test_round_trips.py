@@ -8,7 +8,7 @@ import trio
 
 from barnacle_trio import ProcessDown, remote
 from barnacle_trio._execution import executor, shared_tasks
-from barnacle_trio._jobs import bulk
+from barnacle_trio._jobs import bulk, protocol
 from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import _memory
@@ -187,19 +187,63 @@ async def test_large_arguments_share_messages_on_a_fast_link(
 
 
 @pytest.mark.usefixtures("quick_calls")
-async def test_quick_calls_do_not_time_out_on_a_slow_link(autojump_clock, monkeypatch):
+async def test_arguments_that_are_slow_to_decode_are_sent_once(autojump_clock, monkeypatch):
+    decode_payload = protocol.decode_payload
+    decoded = []
+
+    def decode_slowly(payload, limits):
+        if protocol.packed_size(payload) > 10_000:
+            decoded.append(payload)
+            autojump_clock.jump(0.002)  # Pure Python needs this for several hundred dicts.
+        return decode_payload(payload, limits)
+
+    monkeypatch.setattr(protocol, "decode_payload", decode_slowly)
+
+    served = size.implement(size.implementation, max_concurrent=1)
+    async with (
+        open_distant(served, round_trip=0.001) as (caller, _),
+        caller.run_many(size, repeat(bytes(10_000), 300)) as done,
+    ):
+        assert [job.result async for job in done] == [10_000] * 300
+    assert len(decoded) == 300
+
+
+def limit_bandwidth(monkeypatch, bytes_per_second):
     async def send_slowly(pipe, data):
-        await trio.sleep(len(data) / 200_000)  # 400 calls that were sent ahead would take 8 s.
+        await trio.sleep(len(data) / bytes_per_second)
         if data:
             pipe.put(bytes(data))
 
     monkeypatch.setattr(Pipe, "send_all", send_slowly)
+
+
+@pytest.mark.usefixtures("quick_calls")
+async def test_quick_calls_do_not_time_out_on_a_slow_link(autojump_clock, monkeypatch):
+    limit_bandwidth(monkeypatch, 200_000)  # 400 calls that were sent ahead would take 8 s.
 
     async with (
         open_distant(size) as (caller, _),
         caller.run_many(size.options(timeout=3), repeat(bytes(4000), 1000)) as done,
     ):
         assert [job.result async for job in done] == [4000] * 1000
+
+
+@pytest.mark.usefixtures("quick_calls")
+@pytest.mark.parametrize("first_bandwidth", [3_000_000, 100_000_000])
+async def test_groups_for_many_slots_do_not_flood_the_link(
+    autojump_clock, monkeypatch, first_bandwidth
+):
+    @remote(max_concurrent=40)
+    async def store(data: bytes) -> int:
+        await trio.sleep(0.0002)
+        return len(data)
+
+    async with open_distant(store, round_trip=0.001) as (caller, _):
+        for bandwidth in (first_bandwidth, 3_000_000):  # One call for each slot then takes 0.27 s.
+            limit_bandwidth(monkeypatch, bandwidth)
+            arguments = repeat(bytes(20_000), 400)
+            async with caller.run_many(store.options(timeout=1), arguments) as done:
+                assert [job.result async for job in done] == [20_000] * 400
 
 
 @pytest.mark.usefixtures("quick_calls")
