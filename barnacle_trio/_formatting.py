@@ -4,9 +4,23 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from dataclasses import fields
 from itertools import accumulate, islice
+from typing import Any
 
 _GAP = " [...] "
+
+_URL_CREDENTIALS = re.compile(
+    r"""
+    ://(?:
+        [^\s/?]*                                 # a token, or a user and a password
+      | [^\s/?:\[]*:(?!\d+[/?])[^\s@]{1,1000}    # a password with an unescaped / or ?, not a port
+    )@
+    """,
+    re.VERBOSE,
+)
+# Some errors show only the path and the query. A closing quote is not part of the URL.
+_URL_QUERY = re.compile(r"""\?[^\s?=]+=\S*[^\s'"]""")
 
 
 def as_text(value: object) -> str:
@@ -57,6 +71,20 @@ def cut_at_password(text: str) -> str:
     # The digits in `http://host:8080` are a port, since no `@` follows.
     start = r"://[^\s/:\[]*:(?!\d{1,5}\b[^@]*\Z)|(?:password|secret|cookie|token)\s*="
     return re.sub(rf"(?is)({start}).*?('?)\Z", r"\1...\2", text[:1000])
+
+
+def hide_url_secrets(text: str) -> str:
+    """Remove the credentials and the query of each URL. HTTP clients quote both in their errors."""
+    return _URL_QUERY.sub("?...", _URL_CREDENTIALS.sub("://...@", text))
+
+
+def repr_without_url_secrets(self: Any) -> str:
+    """The ``__repr__`` of a dataclass that holds exceptions, which may quote a URL's password."""
+    shown = (
+        f"{field.name}={hide_url_secrets(repr(getattr(self, field.name)))}"
+        for field in fields(self)
+    )
+    return f"{type(self).__qualname__}({', '.join(shown)})"
 
 
 def safe_repr(value: object, limit: int = 80) -> str:

@@ -55,7 +55,7 @@ async def handle_control_call(barnacle: Controllable, request: object) -> object
     except trio.ClosedResourceError:
         return Atom("error"), Atom("closed")
     except BarnacleError as error:
-        return Atom("error"), str(error)
+        return Atom("error"), _message_of(error)
     return Atom("error"), Atom("pending")
 
 
