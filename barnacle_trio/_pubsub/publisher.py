@@ -97,7 +97,7 @@ class Publisher:
             self._deliver_local(topic, term, dispatcher)
             self._reconnects.record_topic(topic)
             if not adapters:
-                self._warn_no_peers()
+                await self._report_no_adapters()
 
         if blocked:
             async with trio.open_nursery() as nursery:
@@ -130,9 +130,7 @@ class Publisher:
         if broadcast.error is not None:
             raise broadcast.error
         if not broadcast.offered_to:
-            if was_joining and self._runtime.has_started_drain:
-                await self._runtime.raise_drained()  # It has ended the join before any peer came.
-            self._warn_no_peers()
+            await self._report_no_adapters()
         return broadcast.blocked
 
     def _catch_up(self, adapters: list[Pid]) -> None:
@@ -171,8 +169,11 @@ class Publisher:
         except ConnectError as error:
             logger.debug("[%s] disconnected before a broadcast could be sent: %s", name, error)
 
-    def _warn_no_peers(self) -> None:
-        """Warn once that no connected node runs this pubsub, since its name may be misspelt."""
+    async def _report_no_adapters(self) -> None:
+        """Raise if a drain has kept the node from meeting its peers. Otherwise, warn once."""
+        if self._runtime.joining.was_interrupted:
+            await self._runtime.raise_drained()
+
         connected = self._node.nodes.value | self._node.hidden_nodes.value
         if connected and not self._warned_no_peers:
             self._warned_no_peers = True

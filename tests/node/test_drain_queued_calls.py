@@ -209,24 +209,49 @@ async def test_local_call_that_waits_for_a_slot_does_not_use_up_the_grace(autoju
     assert trio.current_time() < 200
 
 
-async def test_cast_after_the_last_call_is_not_waited_for(autojump_clock):
-    class Handler:
-        async def call(self, _request, _sender):
-            await trio.sleep(1)
-            use_up_time_slice()
+class Recorder:
+    """A gen_server's handler that takes as many seconds as each message says."""
 
-        async def cast(self, _message):
-            await trio.sleep_forever()
+    def __init__(self):
+        self.finished = []
 
+    async def call(self, seconds, _sender):
+        await self.cast(seconds)
+
+    async def cast(self, seconds):
+        await trio.sleep(seconds)
+        use_up_time_slice()
+        self.finished.append(seconds)
+
+    info = cast
+
+
+@pytest.mark.parametrize("max_concurrent", [1, 2])
+@pytest.mark.parametrize("method", ["cast", "send"])
+async def test_last_message_of_a_server_is_finished(autojump_clock, method, max_concurrent):
     for _ in range(REPEATS):
+        handler = Recorder()
         async with open_memory_nodes(A, B) as (a, b), trio.open_nursery() as nursery:
-            pid = await nursery.start(b.serve_process, None, Handler())
+            serve = partial(b.serve_process, None, handler, max_concurrent=max_concurrent)
+            pid = await nursery.start(serve)
             nursery.start_soon(a.call, pid, 1)
             await wait_all_tasks_blocked()
-            await a.cast(pid, 2)
-            with trio.fail_after(2):
-                await b.drain(10)
+            for seconds in 2, 3:
+                await getattr(a, method)(pid, seconds)
+            with trio.fail_after(8):
+                await b.drain(60)
             nursery.cancel_scope.cancel()
+        assert handler.finished == [1, 2, 3]
+
+
+async def test_endless_cast_holds_a_drain_for_half_of_grace(autojump_clock):
+    async with open_memory_nodes(A, B) as (a, b), trio.open_nursery() as nursery:
+        await a.cast(await nursery.start(b.serve_process, None, Recorder()), 1000)
+        await wait_all_tasks_blocked()
+        started = trio.current_time()
+        await b.drain(10)
+        assert 5 <= trio.current_time() - started < 6
+        nursery.cancel_scope.cancel()
 
 
 async def test_crash_in_the_last_call_of_a_singleton_is_reported(autojump_clock, caplog):

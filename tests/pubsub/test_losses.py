@@ -176,6 +176,33 @@ async def test_drain_fails_broadcast_that_waits_for_join(autojump_clock, start, 
                 await SENDERS[sender](node, pubsub)(1)
 
 
+@pytest.mark.parametrize("sender", SENDERS)
+async def test_broadcast_fails_in_drain_that_ended_the_join(autojump_clock, start, nursery, sender):
+    node, pubsub, _ = await start(A)
+    await start(B)
+    with node.expose({("m", "sleep"): trio.sleep}):
+        async with open_barnacle(after(5, B), node):
+            nursery.start_soon(node.rpc, A, "m", "sleep", 4)  # The drain waits for this.
+            await trio.sleep(1)
+            nursery.start_soon(node.drain)
+            await trio.sleep(1)
+            with pytest.raises(trio.ClosedResourceError, match="has drained"):
+                await SENDERS[sender](node, pubsub)(1)
+
+
+@pytest.mark.parametrize("sender", SENDERS)
+async def test_lone_node_that_has_joined_broadcasts_in_its_drain(autojump_clock, start, sender):
+    node, pubsub, _ = await start(A)
+    with node.expose({("m", "sleep"): trio.sleep}):
+        async with open_barnacle(after(0.5), node), trio.open_nursery() as nursery:
+            nursery.start_soon(node.rpc, A, "m", "sleep", 4)
+            await trio.sleep(1)
+            nursery.start_soon(node.drain)
+            await trio.sleep(1)
+            assert not await SENDERS[sender](node, pubsub)(1)
+            assert trio.current_time() < 3
+
+
 async def test_late_goodbye_in_signal_block_does_not_wait_for_grace(autojump_clock, start, nursery):
     node, pubsub, _ = await start(A)
     async with node.drain_on_signal(grace=60):
