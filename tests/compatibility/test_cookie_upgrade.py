@@ -1,13 +1,13 @@
 """The upgrade step for the cookie keeps a cluster whole during a rolling upgrade.
 
-A named node of the release ignores ``-setcookie``, and today's node obeys it.
+A named node of 1.2.7 ignores ``-setcookie``, and today's node obeys it.
 """
 
 import sys
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY, environment
+from tests.compatibility.releases import MARKS, RELEASE_1_2_7, TODAY, environment
 from tests.support.beam import unique
 from tests.support.process import run_program
 
@@ -66,14 +66,13 @@ def run_node(package_root, tmp_path, mapper):
     return run
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("owner_is_upgraded", [False, True])
-async def test_variable_keeps_one_owner_of_a_lock(run_node, release, owner_is_upgraded):
+async def test_variable_keeps_one_owner_of_a_lock(run_node, owner_is_upgraded):
     def run(is_upgraded, *program):
         # The old node has not been restarted since the variable was added.
         if is_upgraded:
             return run_node(TODAY, *program, BARNACLE_COOKIE=FILE_COOKIE)
-        return run_node(release, *program)
+        return run_node(RELEASE_1_2_7, *program)
 
     name = unique("owner")
     async with run(owner_is_upgraded, OWNER, name) as owner:
@@ -87,7 +86,7 @@ async def test_variable_keeps_one_owner_of_a_lock(run_node, release, owner_is_up
 
 async def test_cluster_splits_without_the_step(run_node):
     name = unique("owner")
-    async with run_node("f94b9683", OWNER, name) as owner:
+    async with run_node(RELEASE_1_2_7, OWNER, name) as owner:
         assert await owner.line() == "locked"
         async with run_node(TODAY, RIVAL, unique("rival"), name) as rival:
             assert await rival.line() == "refused"

@@ -3,8 +3,8 @@
 import pydantic
 import pytest
 
-from barnacle_trio import Atom, Topic, open_node, open_pubsub
-from tests.compatibility.releases import MARKS, RELEASES
+from barnacle_trio import Atom, MissedMessages, Topic, open_node, open_pubsub
+from tests.compatibility.releases import MARKS, RELEASE_1_2_7, RELEASES
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -12,7 +12,7 @@ pytestmark = MARKS
 # It answers each message on "there" with the next offset on "back".
 ECHO = """
 import sys, pydantic, trio
-from barnacle_trio import from_term, open_node, open_pubsub, to_term
+from barnacle_trio import MissedMessages, from_term, open_node, open_pubsub, to_term
 
 class Progress(pydantic.BaseModel, extra="forbid"):
     file: str
@@ -26,6 +26,8 @@ async def main(name, cookie):
     ):
         print("ready", flush=True)
         async for message in messages:
+            if isinstance(message, MissedMessages):
+                continue
             progress = from_term(message, Progress)
             progress.offset += 1
             await pubsub.broadcast("back", to_term(progress, Progress))
@@ -40,7 +42,7 @@ class Progress(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-async def test_released_node_reads_typed_messages_and_ignores_the_notice(run_version, release):
+async def test_released_node_reads_typed_messages_also_after_a_reconnect(run_version, release):
     name = unique("echo")
     async with (
         run_version(release, ECHO, name, COOKIE) as echo,
@@ -49,9 +51,12 @@ async def test_released_node_reads_typed_messages_and_ignores_the_notice(run_ver
         pubsub.subscribe(Topic("back", Progress)) as messages,
     ):
         await echo.line("ready")
-        for _ in range(2):
+        for is_reconnect in (False, True):
             await node.connect(name)
             await node.wait_for_members("Elixir.Phoenix.PubSub", Atom("Elixir.App.Adapter"), 2)
+            if is_reconnect and release != RELEASE_1_2_7:  # That release sends no notice.
+                assert await messages.receive() == MissedMessages(0)
+
             await pubsub.broadcast(Topic("there", Progress), Progress(file="app.log"))
             assert await messages.receive() == Progress(file="app.log", offset=1)
             await node.disconnect(name)
