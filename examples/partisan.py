@@ -71,7 +71,7 @@ class PeerService:
         try:
             with trio.fail_after(1):
                 return self._seed not in await self._members_seen_by(name)
-        except (ConnectError, RemoteError, trio.TooSlowError):
+        except ConnectError, RemoteError, trio.TooSlowError:
             return False  # It is dead, and remains a member until it is pruned.
 
     async def _members(self) -> set[str]:

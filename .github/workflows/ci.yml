@@ -29,10 +29,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
         resolution: [highest]
         include:
-          - python: "3.11"
+          - python: "3.14"
             resolution: lowest-direct
     steps:
       - uses: actions/checkout@v7
@@ -81,7 +81,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - name: Install Erlang, and add loopback addresses
         if: runner.os == 'macOS'
         run: |
@@ -102,14 +102,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.weekly && 180 || 120 }}
     container:
-      image: debian:bookworm
+      image: python:3.14-bookworm # The version in `.python-version`.
       # The tests create network and mount namespaces, use IPv6, and leave orphans to be reaped.
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
       - name: Install what the other steps need
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git python3
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           git config --system --add safe.directory "$GITHUB_WORKSPACE/.git"
       - uses: actions/checkout@v7

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from barnacle_trio.etf import EncodeError, Limits
 from barnacle_trio.etf._encode import too_large_error
 from barnacle_trio.etf._errors import too_many_elements
 from .errors import ConversionError
-
-T = TypeVar("T")
 
 NO_LIMITS = Limits(max_bytes=2**62, max_elements=2**62)
 
@@ -57,7 +55,7 @@ class _References:
 current_budget: ContextVar[_Budget | None] = ContextVar("conversion budget", default=None)
 
 
-def within_limits(limits: Limits, function: Callable[..., T], /, *args: Any) -> T:
+def within_limits[T](limits: Limits, function: Callable[..., T], /, *args: Any) -> T:
     """Call ``function(*args)``, and limit the total size of the terms that it creates.
 
     Raises:
@@ -75,7 +73,7 @@ def within_limits(limits: Limits, function: Callable[..., T], /, *args: Any) -> 
         current_budget.reset(token)
 
 
-def without_limits(function: Callable[[Any], T], value: Any) -> T:
+def without_limits[T](function: Callable[[Any], T], value: Any) -> T:
     """Call ``function(value)``, and do not count the terms that it creates."""
     token = current_budget.set(None)
     try:
@@ -98,7 +96,7 @@ def spend_bytes(count: int) -> None:
             raise too_large_error(budget.limits, budget.limits.max_bytes - budget.bytes)
 
 
-def counted(items: Iterable[T]) -> Iterable[T]:
+def counted[T](items: Iterable[T]) -> Iterable[T]:
     """Return ``items``, and charge one element per item to the current message's size budget.
 
     If ``items`` has no length, each item is charged when the caller iterates over it.
@@ -109,7 +107,7 @@ def counted(items: Iterable[T]) -> Iterable[T]:
     return _counted_one_by_one(items)
 
 
-def _counted_one_by_one(items: Iterable[T]) -> Iterator[T]:
+def _counted_one_by_one[T](items: Iterable[T]) -> Iterator[T]:
     for item in items:
         spend_elements(1)
         yield item

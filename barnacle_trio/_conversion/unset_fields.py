@@ -166,7 +166,9 @@ def _copy_unset(received: Any, rebuilt: Any) -> None:
     if received is rebuilt or type(rebuilt) is not kind:
         return
     if kind is list or kind is tuple:
-        if len(received) == len(rebuilt) and not all(map(operator.is_, received, rebuilt)):
+        if len(received) == len(rebuilt) and not all(
+            map(operator.is_, received, rebuilt, strict=True)
+        ):
             for pair in zip(received, rebuilt, strict=True):
                 _copy_unset(*pair)
     elif kind is dict:

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import outcome
 import trio
 
 from barnacle_trio._util.workarounds.interrupts import find_interrupt
 
-T = TypeVar("T")
-
 
 @trio.lowlevel.enable_ki_protection
-async def run_in_disposable_task(function: Callable[..., Awaitable[T]], *args: Any) -> T:
+async def run_in_disposable_task[T](function: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Run an async function in a child task, and return its result or raise its exception.
 
     This protects the caller from user code that leaves a nursery open, for example in an unfinished
@@ -42,7 +40,7 @@ async def run_in_disposable_task(function: Callable[..., Awaitable[T]], *args: A
 
 
 @trio.lowlevel.enable_ki_protection
-async def _capture(
+async def _capture[T](
     outcomes: list[outcome.Outcome[T]], function: Callable[..., Awaitable[T]], args: Any
 ) -> None:
     outcomes.append(await outcome.acapture(function, *args))

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
-
-Error = TypeVar("Error", bound=BaseException)
+from typing import Any
 
 # The fields of built-in exceptions that are not in ``vars(error)``, and not always in ``args``.
 _BUILTIN_FIELDS = {
@@ -24,7 +22,9 @@ def builtin_fields(error: BaseException) -> dict[str, Any]:
     return {name: value for name in names if (value := getattr(error, name, None)) is not None}
 
 
-def create_exception(cls: type[Error], args: Sequence[Any], attributes: Mapping[str, Any]) -> Error:
+def create_exception[Error: BaseException](
+    cls: type[Error], args: Sequence[Any], attributes: Mapping[str, Any]
+) -> Error:
     """Create an exception without its class's constructor, whose parameters are unknown."""
     builtin: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
     error: Error = builtin.__new__(cls, *args)

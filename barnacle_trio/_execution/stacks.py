@@ -90,7 +90,7 @@ def _to_entry(frame: Frame) -> tuple[Atom, Atom, int, list[Any]]:
 def _from_charlist(term: Any) -> bytes:
     try:
         return "".join(map(chr, term[:MAX_FRAME_CHARS])).encode(errors="replace")
-    except (TypeError, ValueError, LookupError, OverflowError):
+    except TypeError, ValueError, LookupError, OverflowError:
         return b""
 
 

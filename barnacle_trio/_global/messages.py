@@ -251,7 +251,7 @@ def from_term(term: Any) -> Message | None:
 
     try:
         return _read(message)
-    except (RemoteProtocolError, ValueError):
+    except RemoteProtocolError, ValueError:
         raise RemoteProtocolError(
             f"the {kind} message is malformed: {safe_repr(message)}"
         ) from None

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import trio
 
 from barnacle_trio._names import NodeName
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # With the default, a bare `Job` remains a complete annotation.
-    Result = typing_extensions.TypeVar("Result", default=Any)
-else:
-    Result = TypeVar("Result")
+Result = TypeVar("Result", default=Any)  # A bare `Job` is a complete annotation.
 
 
 class JobTimeoutError(trio.TooSlowError, TimeoutError):

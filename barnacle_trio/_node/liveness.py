@@ -31,7 +31,7 @@ async def ping_peer(runtime: Runtime, name: str) -> bool:
     with trio.move_on_after(runtime.settings.connect_timeout):
         try:
             await runtime.dialler.connect(peer)
-        except (ConnectError, RemoteProtocolError):
+        except ConnectError, RemoteProtocolError:
             return False
         connection = runtime.peers.get(peer)
         if connection is None:

@@ -193,7 +193,7 @@ class StatusService:
         request = (Atom("sees"), [name.encode() for name in missing])
         try:
             reply = await self._call((SERVICE_NAME, peer), request)
-        except (BarnacleError, trio.ClosedResourceError):
+        except BarnacleError, trio.ClosedResourceError:
             return  # The peer has no status process, or has disconnected.
 
         match reply:

@@ -13,5 +13,5 @@ def seconds_waiting_for_cpu(native_id: int) -> float:
     try:
         statistics = Path(f"/proc/self/task/{native_id}/schedstat").read_bytes()
         return int(statistics.split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0.0

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from barnacle_trio.etf import DecodeError, EncodeError
 
-T = TypeVar("T")
 
-
-def encode_result(label: str, encode: Callable[..., T], /, *args: Any) -> T:
+def encode_result[T](label: str, encode: Callable[..., T], /, *args: Any) -> T:
     """Return ``encode(*args)``, which encodes a result or a stream item of a function."""
     try:
         return encode(*args)

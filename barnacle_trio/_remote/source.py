@@ -65,7 +65,7 @@ def _index_functions(text: str) -> dict[tuple[int, str], Source]:
     """Describe each function of a module, by its first line and its name."""
     try:
         statements: list[ast.AST] = [ast.parse(text)]
-    except (SyntaxError, ValueError, RecursionError):  # The code was not compiled from this text.
+    except SyntaxError, ValueError, RecursionError:  # The code was not compiled from this text.
         return {}
 
     functions = {}

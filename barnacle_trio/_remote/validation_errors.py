@@ -116,7 +116,7 @@ def _pydantic_details(cls: Any, error: dict[str, Any]) -> dict[str, Any]:
     try:
         if cls.from_exception_data("", [details]).errors()[0]["msg"] == error["msg"]:
             return details
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         pass
 
     custom_error = sys.modules["pydantic_core"].PydanticCustomError

@@ -11,15 +11,13 @@ from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import trio
 
 from barnacle_trio._util.callables import function_name, is_async
 from barnacle_trio._util.workarounds.thread_advice import is_no_loop_error
 from .invocation import Around
-
-T = TypeVar("T")
 
 _Variables: TypeAlias = dict[ContextVar[Any], Any]
 
@@ -65,7 +63,7 @@ def adapt_stream(wrapper: Callable[..., Any], around: Around | None) -> Callable
     return start
 
 
-async def _run_in_own_thread(function: Callable[[], T]) -> T:
+async def _run_in_own_thread[T](function: Callable[[], T]) -> T:
     """Call a function in a thread, without waiting for the threads that the program is using."""
     if trio.lowlevel.in_trio_task():
         return await trio.to_thread.run_sync(function, limiter=trio.CapacityLimiter(1))

@@ -90,7 +90,7 @@ def accept(listener: socket.socket) -> Iterator[tuple[socket.socket, str]]:
             accepted, peer = listener.accept()
         except BlockingIOError:
             return
-        except (ConnectionAbortedError, ConnectionResetError):
+        except ConnectionAbortedError, ConnectionResetError:
             continue  # BSD and Windows report a connection that was reset in the backlog.
 
         if peer is None:  # macOS reports such an IPv6 connection by omitting the address.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable
 from numbers import Number
 from types import BuiltinFunctionType, FunctionType
@@ -26,11 +27,7 @@ _TYPES_WITH_SAFE_REPR = (FunctionType, BuiltinFunctionType, type, str, bytes, Nu
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Like `inspect.signature`, but annotations may use names that are not defined yet."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def is_async(function: Any) -> bool:

@@ -62,10 +62,7 @@ if TYPE_CHECKING:
 else:
 
     class cached_property:
-        """Like `functools.cached_property`, but a fork waits for the computation.
-
-        In Python 3.11, the original also has a lock that all instances of the class share.
-        """
+        """Like `functools.cached_property`, but a fork waits for the computation."""
 
         def __init__(self, compute: Callable[[Any], Any]) -> None:
             self._compute = compute

@@ -6,17 +6,15 @@ import sys
 from collections.abc import Mapping
 from contextvars import ContextVar
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from barnacle_trio._errors import ConfigurationError
-
-_Value = TypeVar("_Value", bound=str | None)
 
 # Several may have one name, as after a module was reloaded. They then count as one variable.
 variables: list[ContextVar[Any]] = []
 
 
-def propagate_context(variable: ContextVar[_Value]) -> ContextVar[_Value]:
+def propagate_context[Value: str | None](variable: ContextVar[Value]) -> ContextVar[Value]:
     """Make the string in a context variable travel with remote calls, and return the variable.
 
     ::

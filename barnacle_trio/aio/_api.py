@@ -5,18 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import barnacle_trio
 from ._context import ContextManagerProxy
 from ._guest import open_guest
 from ._objects import bind_unwrapped, call_in_trio, call_with_advice, wrap
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
-
-async def run(function: Callable[..., Awaitable[_T]], *args: Any, **options: Any) -> _T:
+async def run[T](function: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
     """Call a Trio async function from asyncio, and return its result.
 
     If the caller is cancelled, the function is cancelled too, and this waits until it has ended.
@@ -28,9 +25,9 @@ async def run(function: Callable[..., Awaitable[_T]], *args: Any, **options: Any
         return await call_in_trio(guest, partial(call_with_advice, function), args, options)
 
 
-def _for_asyncio(
-    trio_function: Callable[_P, AbstractAsyncContextManager[_T]], *, is_node: bool = False
-) -> Callable[_P, AbstractAsyncContextManager[_T]]:
+def _for_asyncio[**P, T](
+    trio_function: Callable[P, AbstractAsyncContextManager[T]], *, is_node: bool = False
+) -> Callable[P, AbstractAsyncContextManager[T]]:
     @wraps(trio_function)
     def open_proxy(*args: Any, **options: Any) -> Any:
         # Call the function now, so that invalid arguments raise here, as they do under Trio.

@@ -12,7 +12,7 @@ from ._functions import in_asyncio
 def iterated_on_asyncio(items: AsyncIterable[Any]) -> AsyncIterable[Any]:
     """Return a Trio async generator that reads ``items`` in a task of the current asyncio loop."""
 
-    async def arguments() -> AsyncGenerator[Any, None]:  # noqa: ASYNC900 - `in_asyncio` closes it
+    async def arguments() -> AsyncGenerator[Any]:  # noqa: ASYNC900 - `in_asyncio` closes it
         try:
             async for item in items:
                 yield item

@@ -33,8 +33,8 @@ def check_not_finalizing() -> None:
 def check_host() -> None:
     """Check that this process can run a client's background thread.
 
-    Raise `ConfigurationError` under gevent or eventlet. Log a warning for uWSGI settings that break
-    the thread.
+    Raise `ConfigurationError` under gevent or eventlet. Log a warning after a fork that has
+    skipped Python's hooks, as uWSGI's does.
     """
     library = green_thread_library()
     if library is not None:
@@ -51,11 +51,6 @@ def check_host() -> None:
             "this process was forked without Python's fork hooks, after its parent had used a "
             "blocking client, so calls may fail or hang. Run uWSGI with --lazy-apps, or make no "
             "call while the application is imported"
-        )
-    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
-        logger.warning(
-            "uWSGI stops the thread of a blocking client between requests, so the cluster will "
-            "drop its connections. Run uWSGI with --enable-threads"
         )
     _started_in[:] = [os.getpid()]
 

@@ -95,7 +95,7 @@ class Operation:
                 self.post(Error(error))
 
 
-def next_message(loop: Loop, messages: SimpleQueue[T]) -> T | Error:
+def next_message[T](loop: Loop, messages: SimpleQueue[T]) -> T | Error:
     """Block until ``messages`` has a message, and return it.
 
     If the event loop ends first, return an `outcome.Error` with the reason.
@@ -110,7 +110,7 @@ def next_message(loop: Loop, messages: SimpleQueue[T]) -> T | Error:
                 return Error(loop.end_error())
 
 
-def run_blocking(loop: Loop, function: Callable[[Session], Awaitable[T]]) -> T:
+def run_blocking[T](loop: Loop, function: Callable[[Session], Awaitable[T]]) -> T:
     """Run a function in the loop and return its result. Ctrl-C cancels the function."""
     operation = Operation(loop)
     try:
@@ -129,7 +129,7 @@ def run_blocking(loop: Loop, function: Callable[[Session], Awaitable[T]]) -> T:
 
 
 @contextmanager
-def iterate_blocking(
+def iterate_blocking[T](
     iterator: ItemIterator[T],
     block: AbstractAsyncContextManager[ReadAhead],
     has_worker: HasWorker,

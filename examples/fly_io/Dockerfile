@@ -1,4 +1,4 @@
-FROM python:3.13-slim
+FROM python:3.15-slim
 WORKDIR /wheel
 # README.md has the command that builds this wheel.
 COPY dist/barnacle_trio-*.whl ./

@@ -32,7 +32,7 @@ async def request(ports: Iterator[int], method: str, path: str, body: str | None
     while True:
         try:
             return await trio.to_thread.run_sync(request_once, next(ports))
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             await trio.sleep(0.05)
 
 

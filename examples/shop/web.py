@@ -47,7 +47,7 @@ async def serve_customer(orders: Orders, stream: trio.SocketStream) -> None:
                 headers = [("Content-Length", str(len(text))), ("Connection", "close")]
                 head = connection.send(h11.Response(status_code=status, headers=headers))
                 await stream.send_all((head or b"") + text)
-        except (h11.RemoteProtocolError, trio.BrokenResourceError, trio.TooSlowError):
+        except h11.RemoteProtocolError, trio.BrokenResourceError, trio.TooSlowError:
             pass  # The client disconnected, was too slow, or sent invalid HTTP.
 
 

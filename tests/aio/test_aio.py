@@ -447,7 +447,7 @@ async def open_site(worker):
             async with asyncio.timeout(30):
                 doubled = await request.app[NODE].call(("double", worker), int(request.query["n"]))
                 return web.json_response(doubled)
-        except (ConnectError, ProcessDown):
+        except ConnectError, ProcessDown:
             return web.Response(status=503)
 
     app = web.Application()
@@ -552,7 +552,6 @@ async def test_handlers_use_serving_context():
             task.cancel()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 @in_loop
 async def test_eager_tasks_start_outside_trio():
     async def library():

@@ -1,13 +1,12 @@
 """The client inside real web servers, under gevent and eventlet, and in a real Jupyter kernel."""
 
 import json
-import os
+import shutil
 import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
-from pathlib import Path
 
 import psutil
 import pytest
@@ -16,7 +15,7 @@ import trio
 from tests.blocking.programs import require_modules
 from tests.support.page_client import ask
 from tests.support.process import ROOT, WAIT_TIMEOUT, run_program
-from tests.support.programs import require_program, skip_unless_ci
+from tests.support.programs import skip_unless_ci
 
 pytestmark = pytest.mark.slow
 
@@ -58,35 +57,22 @@ def test_gunicorn(worker, start_python, client_env, port, tmp_path, framework, f
 
 @pytest.fixture
 def uwsgi():
-    """Debian's uWSGI, which embeds the system's Python and has threads disabled by default."""
-    path = require_program("uwsgi_python3")
-    if not Path(path).with_name(f"uwsgi_python3{sys.version_info.minor}").exists():
-        skip_unless_ci("uWSGI was built for another version of Python")
-    return path
-
-
-def package_folders():
-    """Return `sys.path` without the standard library, which fits only this build of Python."""
-    stdlib = Path(sysconfig.get_path("stdlib"))
-    return [folder for folder in sys.path if Path(folder) not in (stdlib, stdlib / "lib-dynload")]
+    """The uWSGI that pip has built for this Python."""
+    path = shutil.which("uwsgi", path=sysconfig.get_path("scripts"))
+    return path or skip_unless_ci("it needs uwsgi (pip install uwsgi)")
 
 
 @pytest.mark.parametrize(
     ("flags", "warm", "advice"),
-    [
-        ((), "", "--enable-threads"),
-        (("--enable-threads",), "1", "--lazy-apps"),
-        (("--enable-threads",), "", None),
-        (("--enable-threads", "--lazy-apps"), "1", None),
-    ],
-    ids=["no threads", "call before fork", "threads", "lazy apps"],
+    [((), "1", "--lazy-apps"), ((), "", None), (("--lazy-apps",), "1", None)],
+    ids=["call before fork", "defaults", "lazy apps"],
 )
 async def test_uwsgi(uwsgi, worker, client_env, port, flags, warm, advice):
     command = (uwsgi, "--master", "--http-socket", f"127.0.0.1:{port}", "--die-on-term", *flags)
     async with run_program(
         *command,
         *("--module", "tests.blocking.wsgi_app"),
-        PYTHONPATH=os.pathsep.join([str(ROOT), *package_folders()]),
+        PYTHONPATH=str(ROOT),
         WARM=warm,
     ) as server:
         await server.wait(lambda: "spawned uWSGI worker" in server.err)

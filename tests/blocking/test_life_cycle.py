@@ -24,7 +24,7 @@ import atexit, os, sys, threading, time, warnings
 from barnacle_trio import blocking
 from tests.blocking.worker import count, double, hang
 
-# Python 3.12 and later warn about every fork in a program that has threads.
+# Python warns about every fork in a program that has threads.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 # A child inherits the object of the socket that reserves its parent's name, and never closes it.
 warnings.filterwarnings("ignore", "unclosed .*family=1, type=2")

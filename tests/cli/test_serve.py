@@ -173,7 +173,6 @@ async def test_gevent_is_refused(write_modules, tmp_path):
     assert "does not support gevent" in result.err
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="it needs deferred annotations")
 def test_lifespan_with_an_undefined_annotation(write_modules):
     write_modules(app="def lifespan() -> OnlyForTypeCheckers: ...")
     assert Lifespan.load("app:lifespan").function is sys.modules["app"].lifespan

@@ -69,7 +69,6 @@ def test_aliases_from_typing():
     assert_arrives({"a": [(1, "b")]}, annotation)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="it needs the type statement")
 def test_type_statements():
     names = {"dataclass": dataclass, "TypedDict": typing.TypedDict, "__name__": __name__}
     exec(TYPE_STATEMENTS, names)  # noqa: S102

@@ -188,7 +188,7 @@ def random_case(rng):
 def is_accepted(function, *args):
     try:
         function(*args)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return False
     return True
 

@@ -257,7 +257,7 @@ def test_value_arrives_unchanged(style, data, kind):
 def assert_arrives_or_is_not_sent(value, annotation, style):
     try:
         term = to_term(value, annotation, style=style)
-    except (ConfigurationError, ConversionError):
+    except ConfigurationError, ConversionError:
         reject()  # It does not count as an example.
     assert exact(from_term(etf.decode(etf.encode(term)), annotation, style=style)) == exact(value)
 

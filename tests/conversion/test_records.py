@@ -22,7 +22,7 @@ import attrs
 import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
-from typing_extensions import TypeAliasType
+from typing_extensions import TypeAliasType  # noqa: UP035 - the backport is a class of its own
 
 from barnacle_trio import Atom, from_term, to_term
 from tests.conversion.values import (

@@ -4,6 +4,7 @@ import errno
 import logging
 import math
 import struct
+import tracemalloc
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -176,7 +177,6 @@ async def test_garbage_connections_do_not_leak(server):
     server._warnings._interval = math.inf  # Each new interval would reset the counts.
     before = await settle()
     await attack(70)
-    tracemalloc = pytest.importorskip("tracemalloc")  # PyPy has none
     tracemalloc.start()
     try:
         await settle()

@@ -20,7 +20,7 @@ from barnacle_trio.etf import ImproperList, decode, encode
 from barnacle_trio.testing import open_memory_nodes
 
 ROUNDS = 100
-# These singletons are immortal in Python 3.12 and later.
+# These singletons are immortal.
 IMMORTAL = (None, True, False, 0, 7, -1, 255, (), b"", b"x", "", "x")
 MORTAL = (Atom("counted"), 2**40 + 1, 2.5, b"some bytes", "some text", ("in", [b"a list"]))
 # These are encoded as parts of their own.
@@ -30,8 +30,6 @@ LARGE = (bytes(5000), bytes(70_000), "x" * 70_000, "é" * 70_000)
 def counts():
     """Return the reference count of each value, followed by the number of allocated blocks."""
     gc.collect()
-    if sys.implementation.name == "pypy":  # PyPy counts neither.
-        return [0]
     return [*map(sys.getrefcount, IMMORTAL + MORTAL + LARGE), sys.getallocatedblocks()]
 
 

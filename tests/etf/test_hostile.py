@@ -4,6 +4,7 @@ import ast
 import gc
 import sys
 import time
+import tracemalloc
 import zlib
 from contextlib import contextmanager
 from functools import cache
@@ -37,11 +38,6 @@ def assert_rejected(data, match=None, **options):
 @contextmanager
 def memory_limit(memory=2 * MIB):
     """Check that the block's peak memory use stays below ``memory`` bytes."""
-    if sys.implementation.name == "pypy":  # PyPy has no tracemalloc.
-        yield
-        return
-    import tracemalloc
-
     gc.collect()
     tracemalloc.start()
     try:

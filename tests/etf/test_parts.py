@@ -1,5 +1,6 @@
 """Terms with large binaries: both codecs agree on them, and neither copies those binaries."""
 
+import tracemalloc
 from random import Random
 
 import pytest
@@ -112,8 +113,6 @@ def test_term_without_a_large_binary_is_not_split():
     ids=["large integer", "tuple key"],
 )
 def test_compiled_codec_declines_before_it_copies_large_items(term):
-    tracemalloc = pytest.importorskip("tracemalloc")  # PyPy has none
-
     tracemalloc.start()
     try:
         assert _speed.write_term(b"", term, Limits()) is None

@@ -259,5 +259,5 @@ def test_nested_maps_in_keys():
 
 def test_large_binary_is_copied_once():
     data = bytes(8 << 20)
-    assert sys.getsizeof(encode(data), len(data)) - len(data) < 100  # PyPy returns the default.
+    assert sys.getsizeof(encode(data)) - len(data) < 100
     assert decode(encode(data)) == data

@@ -147,5 +147,5 @@ class NameServer:
             try:
                 query = make_query(QUERY, "A")
                 return to_text(udp(query, self._host.address, timeout=1, sock=sock).rcode())
-            except (OSError, DNSException):
+            except OSError, DNSException:
                 return None

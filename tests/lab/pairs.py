@@ -11,7 +11,6 @@ import math
 import os
 import re
 import signal
-import sys
 import tempfile
 import time
 from contextlib import AsyncExitStack, suppress
@@ -31,11 +30,9 @@ from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT, until
 from tests.support.tls_lab import Lab
 
-RUNTIMES = ["trio", "asyncio"]
+RUNTIMES = ["trio", "asyncio", "eager"]
 if find_spec("uvloop"):
     RUNTIMES.append("uvloop")
-if sys.version_info >= (3, 12):
-    RUNTIMES.append("eager")
 
 NODES = ["visible", "member", "hidden", "tls", "dynamic"]
 MESSAGES = ["message", "group", "pubsub"]

@@ -109,8 +109,7 @@ async def test_cancellation_while_a_connection_is_returned_does_not_lose_it(serv
         async with database.transaction() as connection:
             await connection.commit()  # Leaving the block then waits only for the pool.
             waiter.append(asyncio.create_task(succeeds(database, READ)))
-            # On Python 3.11, the waiter now holds a lock that the pool needs to pass it the
-            # connection. The cancellation is raised at the next wait.
+            # The cancellation is raised at the next wait.
             await asyncio.sleep(0)
             asyncio.current_task().cancel()
 

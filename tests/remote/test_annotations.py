@@ -1,9 +1,5 @@
 """Annotations of functions that Python evaluates late."""
 
-import sys
-
-import pytest
-
 from barnacle_trio import remote
 from tests.remote.shop import ONE, open_cluster
 
@@ -45,7 +41,6 @@ def define(source):
     return names
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="it needs deferred annotations")
 async def test_forward_references():
     module = define(FORWARD_REFERENCES)
     async with open_cluster(module["served"]) as (caller, worker):
@@ -54,7 +49,6 @@ async def test_forward_references():
             assert await caller.rpc(ONE, "m", "double", 2) == 4
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="it needs type parameters")
 async def test_type_parameters_with_future_annotations():
     first = define(TYPE_PARAMETERS)["first"]
     async with open_cluster(first) as (caller, _):

@@ -87,7 +87,7 @@ async def call_repeatedly(caller, count, *, kind="call", seconds=0.01, **options
     for _ in range(count):
         try:
             await call_once(caller, kind, seconds, **options)
-        except (RemoteError, KeyError, TimeoutError):
+        except RemoteError, KeyError, TimeoutError:
             failures += 1
         await trio.sleep(0.01)
     return failures

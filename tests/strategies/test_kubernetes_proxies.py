@@ -47,7 +47,7 @@ class FakeProxy:
                 async with server, trio.open_nursery() as nursery:
                     nursery.start_soon(_relay, stream, server, nursery)
                     nursery.start_soon(_relay, server, stream, nursery)
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # One side closed the connection.
 
     async def _http(self, stream):

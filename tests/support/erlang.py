@@ -105,12 +105,12 @@ def _release(erl, env):
     data = erl.resolve().parent.parent / "releases" / "start_erl.data"
     try:
         return data.read_text().split()[1]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         pass
 
     try:
         return Erlang("", str(erl), env).run("io:put_chars(erlang:system_info(otp_release))")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 

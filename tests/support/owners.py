@@ -82,7 +82,7 @@ async def contend(node, thing, tell, rng, *, hold=1.0, pause=1.0, ending=0.3):
         except trio.ClosedResourceError:
             tell("leaves", thing)
             return
-        except (ConnectError, ProcessDown, ProcessExit):
+        except ConnectError, ProcessDown, ProcessExit:
             tell("leaves", thing)
         await trio.sleep(rng.uniform(0, pause))
 

@@ -24,8 +24,7 @@ PACKAGES = {
     "ip": "iproute2", "knotd": "knot", "libfaketime": "faketime", "libpq": "libpq5",
     "nft": "nftables", "nginx": "nginx-light", "openssl": "openssl", "pgbouncer": "pgbouncer",
     "postgres": "postgresql", "promtool": "prometheus", "systemd-analyze": "systemd",
-    "unshare": "util-linux", "uwsgi_python3": "uwsgi-plugin-python3", "zsh": "zsh",
-    "curl": "curl",
+    "unshare": "util-linux", "zsh": "zsh", "curl": "curl",
 }  # fmt: skip
 """The Debian packages that provide each requirement."""
 

@@ -138,7 +138,7 @@ def terms_equal(first, second):
     if isinstance(first, float):
         return struct.pack("!d", first) == struct.pack("!d", second)
     if isinstance(first, tuple | list):
-        return len(first) == len(second) and all(map(terms_equal, first, second))
+        return len(first) == len(second) and all(map(terms_equal, first, second, strict=True))
     if isinstance(first, ImproperList):
         return terms_equal(first.elements, second.elements) and terms_equal(first.tail, second.tail)
     if isinstance(first, dict | Map):

@@ -28,7 +28,7 @@ def is_in_asyncio_loop() -> bool:
     asyncio = sys.modules.get("asyncio")
     try:
         return asyncio is not None and asyncio.get_running_loop() is not None
-    except (RuntimeError, AttributeError):  # Another thread may still be importing asyncio.
+    except RuntimeError, AttributeError:  # Another thread may still be importing asyncio.
         return False
 
 

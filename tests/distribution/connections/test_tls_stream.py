@@ -95,7 +95,7 @@ async def test_eof_during_handshake(options, version, outgoing):
             try:
                 await accepted.do_handshake()
                 await accepted.send_all(b"!")
-            except (BarnacleError, trio.BrokenResourceError):
+            except BarnacleError, trio.BrokenResourceError:
                 await trio.aclose_forcefully(accepted)
 
         async with trio.open_nursery() as nursery:

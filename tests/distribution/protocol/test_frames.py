@@ -1,5 +1,6 @@
 """Splitting a stream into frames, with bounded memory use."""
 
+import tracemalloc
 from itertools import cycle
 
 import pytest
@@ -66,7 +67,6 @@ def test_frame_size_limit():
 @pytest.fixture
 def memory():
     """Yield a function that returns the bytes allocated since the test began and still in use."""
-    tracemalloc = pytest.importorskip("tracemalloc")  # PyPy has none
     tracemalloc.start()
     yield lambda: tracemalloc.get_traced_memory()[0]
     tracemalloc.stop()
