@@ -74,7 +74,10 @@ def publish_file(temporary: Path, path: Path) -> None:
 def open_memory_file(label: str) -> tuple[IO[str], str] | None:
     """Return a new file that is never written to a disk, and its path, if that is possible."""
     if sys.platform == "linux":
-        with suppress(AttributeError, OSError):
-            descriptor = os.memfd_create(label)
+        with suppress(OSError):
+            if hasattr(os, "memfd_create"):
+                descriptor = os.memfd_create(label)
+            else:  # Portable builds of Python lack it, because they support old C libraries.
+                descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)  # noqa: S108
             return os.fdopen(descriptor, "w"), f"/proc/self/fd/{descriptor}"
     return None

@@ -1,5 +1,8 @@
 """Where each system keeps the cookie file. The tests only pretend to run on that system."""
 
+import os
+import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -43,3 +46,14 @@ def test_published_file_replaces_no_other(tmp_path):
     with pytest.raises(FileExistsError):
         files.publish_file(second, path)
     assert path.read_bytes() == b"first"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has files in memory")
+def test_memory_file_needs_no_memfd(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    file, path = files.open_memory_file("key")
+    with file:
+        file.write("secret")
+        file.flush()
+        assert Path(path).read_text() == "secret"
+        assert os.fstat(file.fileno()).st_nlink == 0  # A crash leaves nothing behind.

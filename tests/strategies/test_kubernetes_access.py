@@ -2,6 +2,7 @@
 
 import os
 import ssl
+import sys
 import textwrap
 
 import pytest
@@ -194,7 +195,7 @@ async def test_invalid_ca_certificate(account, content):
 
 
 @pytest.mark.parametrize("form", ["data", "files", "one file"])
-@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="it needs Linux: os.memfd_create")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has files in memory")
 async def test_client_certificate_needs_no_disk(tmp_path, monkeypatch, form):
     certificate, key = AUTHORITY.client()
     (tmp_path / "cert.pem").write_bytes(OPENSSL.encode() + certificate)
@@ -216,7 +217,7 @@ async def test_client_certificate_needs_no_disk(tmp_path, monkeypatch, form):
 async def test_temporary_key_file_is_removed(tmp_path, monkeypatch):
     folder = tmp_path / "temporary"
     monkeypatch.setattr(files.tempfile, "tempdir", str(folder))
-    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(files, "open_memory_file", lambda _label: None)
     certificate, key = AUTHORITY.client()
     message = await refused(read(tmp_path, user=certificate_user(certificate, key)))
     assert "cannot create a temporary file for the client certificate: No such file" in message
