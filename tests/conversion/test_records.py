@@ -464,4 +464,4 @@ def test_validation_error_does_not_quote_the_input():
 
 def test_old_pydantic_is_refused(monkeypatch):
     monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
-    assert "pydantic 2.11 or later" in annotation_error(pydantic.create_model("Old"))
+    assert "pydantic 2.12 or later" in annotation_error(pydantic.create_model("Old"))
