@@ -317,6 +317,7 @@ async def test_missing_main_guard_is_explained(tmp_path):
     async with run_program(*PYTHON, file) as program:
         ended = await program.end(None)
     assert 'under `if __name__ == "__main__":`' in ended.err
+    assert "TrioInternalError" not in ended.err
 
 
 async def test_function_from_prompt_is_refused():
