@@ -32,6 +32,7 @@ CONDA_PACKAGES = {
     "consul": "consul",
     "coredns": "coredns",
     "etcd": "etcd",
+    "gleam": "gleam",
     "kube-apiserver": "kubernetes-server",
     "kube-controller-manager": "kubernetes-server",
     "nomad": "nomad",
