@@ -18,6 +18,8 @@ BUILT_IN_HOSTS: Final[str] = (
     "\n127.0.0.1 localhost\n::1 localhost\n" if sys.platform == "win32" else ""
 )
 
+_MFD_CLOEXEC: Final = 1  # A program that this one starts does not inherit the file.
+
 if sys.platform == "win32":
     HOME_VARIABLE: Final = "USERPROFILE"
     HOSTS_FILE: Final = Path(
@@ -74,10 +76,11 @@ def publish_file(temporary: Path, path: Path) -> None:
 def open_memory_file(label: str) -> tuple[IO[str], str] | None:
     """Return a new file that is never written to a disk, and its path, if that is possible."""
     if sys.platform == "linux":
-        with suppress(OSError):
-            if hasattr(os, "memfd_create"):
-                descriptor = os.memfd_create(label)
-            else:  # Portable builds of Python lack it, because they support old C libraries.
-                descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)  # noqa: S108
-            return os.fdopen(descriptor, "w"), f"/proc/self/fd/{descriptor}"
+        with suppress(ImportError, OSError, AttributeError):
+            import ctypes
+
+            # Portable builds of Python lack `os.memfd_create`, although the C library has it.
+            descriptor = ctypes.CDLL(None).memfd_create(label.encode(), _MFD_CLOEXEC)
+            if descriptor != -1:
+                return os.fdopen(descriptor, "w"), f"/proc/self/fd/{descriptor}"
     return None

@@ -57,3 +57,5 @@ def test_memory_file_needs_no_memfd(monkeypatch):
         file.flush()
         assert Path(path).read_text() == "secret"
         assert os.fstat(file.fileno()).st_nlink == 0  # A crash leaves nothing behind.
+        assert not os.get_inheritable(file.fileno())
+        assert str(Path(path).readlink()).startswith("/memfd:key")  # /dev/shm can be full.
