@@ -17,7 +17,7 @@ pytestmark = [*MARKS, pytest.mark.parametrize("release", RELEASES)]
 
 TIMEOUT_SECONDS = 100
 
-# While the job worker restarts, 1.2.7 takes the stream's server for one of an older release.
+# The last stream starts while the job worker restarts.
 ELIXIR = """
 {:ok, _} = :pg.start_link()
 true = Node.connect(String.to_atom(hd(System.argv())))

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASE_1_2_7, RELEASES, TODAY
+from tests.compatibility.releases import MARKS, RELEASES, TODAY
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -67,7 +67,4 @@ async def test_model_with_unset_fields(mapper, run_version, caller_version, work
         async with run_version(caller_version, CALLER, unique("py"), COOKIE, name) as caller:
             line = await caller.line("report", seconds=TIMEOUT_SECONDS)
 
-    # Version 1.2.7 neither sends nor reads which fields were set.
-    has_release = RELEASE_1_2_7 in (caller_version, worker_version)
-    expected = {"name": "Ann", "locale": "en"} if has_release else {"name": "Ann"}
-    assert json.loads(line.removeprefix("report")) == [expected] * 3
+    assert json.loads(line.removeprefix("report")) == [{"name": "Ann"}] * 3

@@ -4,7 +4,7 @@ import pydantic
 import pytest
 
 from barnacle_trio import Atom, MissedMessages, Topic, open_node, open_pubsub
-from tests.compatibility.releases import MARKS, RELEASE_1_2_7, RELEASES
+from tests.compatibility.releases import MARKS, RELEASES
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -54,7 +54,7 @@ async def test_released_node_reads_typed_messages_also_after_a_reconnect(run_ver
         for is_reconnect in (False, True):
             await node.connect(name)
             await node.wait_for_members("Elixir.Phoenix.PubSub", Atom("Elixir.App.Adapter"), 2)
-            if is_reconnect and release != RELEASE_1_2_7:  # That release sends no notice.
+            if is_reconnect:
                 assert await messages.receive() == MissedMessages(0)
 
             await pubsub.broadcast(Topic("there", Progress), Progress(file="app.log"))
