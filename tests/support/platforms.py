@@ -51,6 +51,11 @@ def needs_posix(feature):
     return pytest.mark.skipif(WINDOWS, reason=f"it needs POSIX: {feature}")
 
 
+def needs_python_3_15(feature):
+    """Skip the test on Python 3.14, which lacks the feature."""
+    return pytest.mark.skipif(sys.version_info < (3, 15), reason=f"it needs Python 3.15: {feature}")
+
+
 def _can_cap_retransmission_delay():
     with socket.socket() as sock:
         try:
