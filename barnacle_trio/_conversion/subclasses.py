@@ -10,6 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from .errors import wrong_class
+from .frozen_dicts import FROZEN_DICT
 from .frozen_time import unfrozen
 
 # These return an instance of exactly the class. `str(value)` would call the subclass's method.
@@ -25,6 +26,7 @@ _COPIES: dict[type, Callable[[Any], Any]] = {
     set: set,
     frozenset: frozenset,
     dict: lambda value: dict(value.items()),
+    **dict.fromkeys(FROZEN_DICT, lambda value: FROZEN_DICT[0](value.items())),
     unfrozen(datetime): lambda value: datetime.combine(value.date(), value.timetz()),
     unfrozen(date): lambda value: date(value.year, value.month, value.day),
     time: lambda value: datetime.combine(date.min, value).timetz(),
@@ -52,3 +54,10 @@ def as_exactly(cls: type, value: Any) -> Any:
             if value == copy:
                 return copy
     raise wrong_class(cls, value)
+
+
+def as_dict(value: Any) -> dict[Any, Any]:
+    """Return a `dict` that equals a `dict` or a `frozendict`, or raise `ConversionError`."""
+    if isinstance(value, FROZEN_DICT):
+        return dict(as_exactly(FROZEN_DICT[0], value))
+    return as_exactly(dict, value)  # type: ignore[no-any-return]

@@ -19,13 +19,14 @@ from typing import Any, get_args
 from barnacle_trio.etf import Atom
 from .base import MISSING
 from .evaluation import is_type_alias
+from .frozen_dicts import FROZEN_DICT
 from .hints import class_of, is_typed_dict
 from .pydantic_classes import is_equal, is_model, is_sqlmodel
 
 UNSET = Atom("__unset__")
 _MAX_KNOWN_FLAGS = 64  # For each model. Its instances usually have only a few combinations.
 PYTHON = Atom("__python__")  # In a broadcast, it replaces `UNSET`; see `class_names`.
-_CONTAINERS = (list, dict, set, frozenset, tuple)
+_CONTAINERS = (list, dict, set, frozenset, tuple, *FROZEN_DICT)
 
 
 class UnsetFields:
@@ -171,7 +172,7 @@ def _copy_unset(received: Any, rebuilt: Any) -> None:
         ):
             for pair in zip(received, rebuilt, strict=True):
                 _copy_unset(*pair)
-    elif kind is dict:
+    elif kind is dict or kind in FROZEN_DICT:
         _copy_unset(list(received.values()), list(map(rebuilt.get, received)))
     elif is_model(kind):
         for name in rebuilt.model_fields_set - received.model_fields_set:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from barnacle_trio._formatting import safe_repr
@@ -39,14 +39,15 @@ def with_position(error: EncodeError, term: Any, value: Any) -> EncodeError:
 def _find(term: Any, value: Any, depth: int, budget: Iterator[int]) -> _Path | None:
     if term is value:
         return []
-    if not depth or type(term) not in (dict, list, tuple):
+    kind = dict if isinstance(term, Mapping) else type(term)
+    if not depth or kind not in (dict, list, tuple):
         return None
 
-    elements = term.items() if type(term) is dict else enumerate(term)
+    elements = term.items() if kind is dict else enumerate(term)
     for (key, element), _ in zip(elements, budget, strict=False):
         path = _find(element, value, depth - 1, budget)
         if path is not None:
-            return [(type(term), key), *path]
+            return [(kind, key), *path]
     return None
 
 
