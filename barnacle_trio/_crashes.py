@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from math import inf
 from typing import Literal, NamedTuple
@@ -27,6 +27,7 @@ MIN_ALARM_SECONDS = 30.0
 MAX_REPORTED_TASKS = 100  # A program may use a new name for each task.
 LOG_BURST = 3  # lines of one kind that are logged before the rate limit applies
 MAX_LOGGED_KINDS = 1000
+MAX_SEPARATE_TASKS = 5  # tasks that fail alike, and still have a rate limit of their own
 
 
 class TaskName(NamedTuple):
@@ -84,6 +85,28 @@ def describe_outcome(error: Exception | None) -> str:
     return f"raised {one_line(', '.join(types))}"
 
 
+class CrashLogLimiter:
+    """Limits the lines about a task that keeps failing, and about many tasks that fail alike."""
+
+    def __init__(self) -> None:
+        self._limiter = LogLimiter(CRASH_INTERVAL, burst=LOG_BURST, max_kinds=MAX_LOGGED_KINDS)
+        self._separate_tasks = BoundedDict[Hashable, set[TaskName]](MAX_LOGGED_KINDS)
+
+    def record(self, task: TaskName, kind: Hashable) -> str | None:
+        """Record a line. Return the text to append to it, or None if it must be left out."""
+        separate_tasks = self._separate_tasks.setdefault(kind, set())
+        if len(separate_tasks) < MAX_SEPARATE_TASKS:
+            separate_tasks.add(task)
+        is_separate = task in separate_tasks
+
+        passed = self._limiter.record((task if is_separate else None, kind), trio.current_time())
+        if passed is None:
+            return None
+        if passed.is_limited and not is_separate:
+            return f"{passed.note}. Many tasks fail like this, so not all of them are logged"
+        return passed.note
+
+
 class ProgramCrashes:
     """The crashes in one Trio run. A supervisor belongs to no node, so all nodes report these."""
 
@@ -92,7 +115,7 @@ class ProgramCrashes:
         # These two outlive the children, because a nested supervisor replaces its children each
         # time that it is restarted.
         self.totals: BoundedDict[TaskName, int] = BoundedDict(MAX_REPORTED_TASKS)
-        self.log_limiter = LogLimiter(CRASH_INTERVAL, burst=LOG_BURST, max_kinds=MAX_LOGGED_KINDS)
+        self.log_limiter = CrashLogLimiter()
 
     @contextmanager
     def include_child(self, streak: CrashStreak) -> Iterator[None]:

@@ -42,6 +42,7 @@ class NodeLifetime:
         self.is_draining = is_draining
         self.closed = closed
         self.openers = _enclosing_children.get()
+        self.is_stopped_by_signal = False  # Its block of `Node.drain_on_signal` got a signal.
         self._has_block_finished = False
 
     @property
@@ -145,7 +146,19 @@ class DrainWatch:
     def __init__(self) -> None:
         self._interrupted = trio.Event()
         self._has_lost_child = False
+        self._has_signalled_child = False
         self._last_end_at = -inf
+
+    @property
+    def is_stopped_by_signal(self) -> bool:
+        """Whether the program drains because it was asked to exit."""
+        has_signalled_node = any(node.is_stopped_by_signal for node in _open_nodes.get())
+        return self._has_signalled_child or has_signalled_node
+
+    def record_signalled_end(self) -> None:
+        """Record the end of a child whose block of `Node.drain_on_signal` got a signal."""
+        self._has_signalled_child = True
+        self._interrupted.set()
 
     def record_end(self, *, has_lost_its_node: bool) -> None:
         """Record the end of a child that is normally restarted."""
@@ -159,14 +172,22 @@ class DrainWatch:
         while True:
             await self._interrupted.wait()
             self._interrupted = trio.Event()
-            for node in _draining_nodes():
-                await node.closed.wait()
+            await _wait_for_drains()
 
             await trio.sleep(DRAINED_TIMEOUT)
+            if self._has_signalled_child:  # The program must exit, even if another node stays open.
+                await _wait_for_drains()
+                return
             are_all_closed = all(node.closed.is_set() for node in _open_nodes.get())
             keeps_ending = trio.current_time() - self._last_end_at <= MAX_RESTART_DELAY
             if are_all_closed and (self._has_lost_child or (keeps_ending and _draining_nodes())):
                 return
+
+
+async def _wait_for_drains() -> None:
+    await trio.lowlevel.checkpoint()
+    for node in _draining_nodes():
+        await node.closed.wait()
 
 
 def _draining_nodes() -> list[NodeLifetime]:

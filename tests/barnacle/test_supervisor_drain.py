@@ -338,10 +338,35 @@ async def test_signal_ends_the_child_that_opened_the_node(autojump_clock, networ
 
 
 @pytest.mark.parametrize("restart", ["permanent", "transient", "temporary"])
-async def test_sibling_cannot_keep_a_signalled_program_up(restart, autojump_clock, network):
+async def test_sibling_cannot_keep_a_signalled_program_up(restart, autojump_clock, network, caplog):
     owner = signalled_owner(network, [], restart=restart)
-    with trio.fail_after(600), pytest.raises(BarnacleCrashed, match="still running 10 s"):
+    with trio.fail_after(600):
         await supervise(owner, child(trio.sleep_forever))
+    [warning] = caplog.messages
+    assert "the child 'child' was still running 10 s" in warning
+
+
+async def test_second_node_cannot_keep_a_signalled_program_up(autojump_clock, network):
+    owner = signalled_owner(network, [], restart="permanent")
+    async with network.open_node(B) as other:
+        with trio.fail_after(600):
+            await supervise(owner, child(other.serve, ping))
+
+
+async def test_sibling_can_finish_its_work_after_the_signal(autojump_clock, network, caplog):
+    owner = signalled_owner(network, [], restart="permanent")
+    await supervise(owner, child(trio.sleep, 19, restart="transient"))
+    assert trio.current_time() >= 19
+    assert caplog.messages == []
+
+
+async def test_supervisor_beside_the_signal_block_returns(autojump_clock, network):
+    with trio.fail_after(600):
+        async with network.open_node(A) as node, trio.open_nursery() as nursery:
+            await nursery.start(supervise, child(node.serve, ping), child(trio.sleep_forever))
+            async with node.drain_on_signal():
+                signal.raise_signal(signal.SIGTERM)
+                await trio.sleep_forever()
 
 
 async def test_server_outlasts_a_crashed_node_that_is_reopened(autojump_clock, network, nursery):
