@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from barnacle_trio._conversion.api import ConversionError
-from barnacle_trio._util.propagation import variables
+from barnacle_trio._util.propagation import set_values, variables, waiting_values
 from barnacle_trio.etf import Atom
 from .protocol import CONTEXT
 
 MAX_VALUE_BYTES = 4096
+MAX_WAITING_VALUES = 32  # Of one call, for variables that the worker has not registered.
 
 
 def add_context(request: dict[Atom, Any]) -> None:
@@ -20,6 +21,10 @@ def add_context(request: dict[Atom, Any]) -> None:
     Raises:
       ConversionError: a value is not a valid string, or is too long.
     """
+    # The function that makes this call may never import the variable, unlike the one that it calls.
+    for name, waiting in waiting_values().items():
+        request.setdefault(CONTEXT, {})[name.encode()] = waiting.encode()
+
     for variable in variables:
         value = variable.get(None)
         if value is not None:
@@ -31,11 +36,13 @@ def apply_context(requests: Sequence[Any]) -> None:
 
     A batch has several requests. A variable is only set if they all have the same valid value.
     """
-    for variable in variables:
-        key = variable.name.encode()
-        values = {_read_value(request, key) for request in requests}
-        if len(values) == 1 and (value := values.pop()) is not None:
-            variable.set(value)
+    values = _read_values(requests[0])
+    if not values:
+        return
+
+    for request in requests[1:]:
+        values = dict(values.items() & _read_values(request).items())
+    set_values(values)
 
 
 def _encode(name: str, value: object) -> bytes:
@@ -57,10 +64,25 @@ def _encode(name: str, value: object) -> bytes:
     raise ConversionError(f"the context variable {name!r} cannot travel with the call: {problem}")
 
 
-def _read_value(request: Any, key: bytes) -> str | None:
-    values = request.get(CONTEXT) if type(request) is dict else None
-    value = values.get(key) if type(values) is dict else None
-    if type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
-        with suppress(UnicodeDecodeError):
-            return value.decode()
-    return None
+def _read_values(request: Any) -> dict[str, str]:
+    context = request.get(CONTEXT) if type(request) is dict else None
+    if type(context) is not dict:
+        return {}
+
+    values = {}
+    for key in context if len(context) <= MAX_WAITING_VALUES else _keys_to_keep(context):
+        value = context[key]
+        if type(key) is not bytes or type(value) is not bytes:
+            continue
+        if len(key) > MAX_VALUE_BYTES or len(value) > MAX_VALUE_BYTES:
+            continue
+        try:
+            values[key.decode()] = value.decode()
+        except UnicodeDecodeError:
+            continue
+    return values
+
+
+def _keys_to_keep(context: dict[Any, Any]) -> set[Any]:
+    registered = {variable.name.encode() for variable in variables}
+    return {*islice(context, MAX_WAITING_VALUES), *(context.keys() & registered)}

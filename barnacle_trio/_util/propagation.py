@@ -1,17 +1,38 @@
-"""The context variables that travel with remote calls. `_remote.propagation` sends their values."""
+"""The context variables that travel with remote calls. `_remote.propagation` sends their values.
+
+A call can start before its variable is registered, because a lazy import, or an import inside a
+function, runs during the call. Its value then waits in the call's context until the registration.
+"""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from types import ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 from barnacle_trio._errors import ConfigurationError
+from .context_reads import ReadHook
+from .import_hook import AfterImport
 
 # Several may have one name, as after a module was reloaded. They then count as one variable.
 variables: list[ContextVar[Any]] = []
+
+
+class _Waiting:
+    """The values of one call that had no registered variable when the call started, by name."""
+
+    __slots__ = ("__weakref__", "values")
+
+    def __init__(self, values: Mapping[str, str]) -> None:
+        self.values = values
+
+
+_waiting: ContextVar[_Waiting] = ContextVar("values without a variable")
+_all_waiting: WeakSet[_Waiting] = WeakSet()  # Each lives as long as a context of its call.
+_overtaken: WeakSet[_Waiting] = WeakSet()  # Those for which a variable has been registered since.
 
 
 def propagate_context[Value: str | None](variable: ContextVar[Value]) -> ContextVar[Value]:
@@ -25,8 +46,9 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
     on to its own calls. This applies to ``run``, ``run_many`` and ``stream`` of all nodes and
     clients in this process. Nothing travels back to the caller.
 
-    The caller and the worker must both register a variable of the same name. A peer can set no
-    other variable, but it can give this one any value, so the value is not authentication.
+    The caller and the worker must both register a variable of the same name. The worker may do so
+    during a call, as with a lazy import. A peer can set no other variable, but it can give this
+    one any value, so the value is not authentication.
 
     A default does not travel, and neither does None. For any other value that is not a string of
     at most 4096 bytes in UTF-8, the call raises `ConversionError`. A batch has the value only if
@@ -42,23 +64,73 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
         )
     if variable not in variables:
         variables.append(variable)
+        _reach_running_calls(variable.name)
     return variable
 
 
 def current_values() -> dict[str, str]:
-    """Return the strings in the registered variables, by name."""
-    return {
+    """Return the strings in the registered variables, and the waiting values, by name."""
+    return waiting_values() | {
         variable.name: str.__str__(value)  # A subclass may not be picklable.
         for variable in variables
         if isinstance(value := variable.get(None), str)
     }
 
 
+def waiting_values() -> dict[str, str]:
+    """Return the values of the current call that have no registered variable, by name."""
+    waiting = _waiting.get(None)
+    return {} if waiting is None else _without_variable(waiting.values)
+
+
 def set_values(values: Mapping[str, str]) -> None:
-    """Set the registered variables in the current context. Other names are ignored."""
+    """Set the registered variables in the current context, and let the other values wait."""
+    # In this order, no value is lost if another thread registers its variable meanwhile.
+    if unregistered := _without_variable(values):
+        waiting = _Waiting(unregistered)
+        _waiting.set(waiting)
+        _all_waiting.add(waiting)
+
     for variable in variables:
         if variable.name in values:
             variable.set(values[variable.name])
+
+
+def _without_variable(values: Mapping[str, str]) -> dict[str, str]:
+    remaining = dict(values)
+    for variable in variables:
+        remaining.pop(variable.name, None)
+    return remaining
+
+
+def _reach_running_calls(name: str) -> None:
+    """Give a new variable its value in each call that has started without it."""
+    overtaken = [waiting for waiting in _all_waiting if name in waiting.values]
+    if not overtaken:
+        return
+
+    _set_waiting_values()
+    _overtaken.update(overtaken)
+    if not _read_hook.install():
+        raise ConfigurationError(
+            f"the context variable {name!r} cannot get its value in the calls that are running, "
+            "because other tools occupy sys.monitoring: register it before serving functions"
+        )
+
+
+def _set_waiting_values() -> None:
+    """Give the current call's waiting values to their variables, unless the call has set those."""
+    waiting = _waiting.get(None)
+    if waiting is None:
+        return
+
+    context = copy_context()
+    for variable in variables:
+        if variable.name in waiting.values and variable not in context:
+            variable.set(waiting.values[variable.name])
+
+
+_read_hook = ReadHook(_set_waiting_values, is_needed=lambda: bool(_overtaken))
 
 
 class Registrations(NamedTuple):
@@ -67,7 +139,6 @@ class Registrations(NamedTuple):
     A worker process only imports the module of its function, which may not register anything.
     """
 
-    names: list[str]
     module_globals: list[tuple[str, str]]  # The modules and attributes that hold the variables.
 
     @classmethod
@@ -80,15 +151,17 @@ class Registrations(NamedTuple):
             for attribute, value in vars(module).copy().items()
             if type(value) is ContextVar and value in variables
         ]
-        return cls([variable.name for variable in variables], module_globals)
+        return cls(module_globals)
 
     def repeat(self) -> None:
-        """Register the variables of the modules that this process has imported."""
-        for module_name, attribute in self.module_globals:
-            variable = getattr(sys.modules.get(module_name), attribute, None)
-            if isinstance(variable, ContextVar):
-                propagate_context(variable)
+        """Register the variables of each module as soon as this process has imported it."""
+        self._register_imported()
+        if missing := {name for name, _ in self.module_globals if name not in sys.modules}:
+            sys.meta_path.insert(0, AfterImport(missing, self._register_imported))
 
-        # The others need a substitute, because their values return with each log record.
-        for name in set(self.names).difference(variable.name for variable in variables):
-            propagate_context(ContextVar[str](name))
+    def _register_imported(self) -> None:
+        for module_name, attribute in self.module_globals:
+            # Unlike `getattr`, this does not resolve a lazy import.
+            variable = getattr(sys.modules.get(module_name), "__dict__", {}).get(attribute)
+            if type(variable) is ContextVar:
+                propagate_context(variable)
