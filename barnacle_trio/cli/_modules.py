@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import logging
 import sys
+import types
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -32,6 +35,7 @@ logger = logging.getLogger("barnacle_trio.cli")
 Function: TypeAlias = RemoteFunction[..., Any]
 
 _MACHINERY = {*FRAMEWORK_PACKAGES, "contextlib", "importlib"}
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # Python 3.14 has none.
 
 
 def check_target(target: str) -> None:
@@ -146,7 +150,45 @@ def _get_function(module: ModuleType, attribute: str) -> Function:
     return functions[attribute]
 
 
+def _resolve_lazy_imports(module: ModuleType) -> None:
+    """Load what a module imports with ``lazy from``, since that may be an implementation."""
+    namespace = vars(module).copy()
+    lazy_names = [name for name, value in namespace.items() if type(value) is _LAZY_IMPORT]
+    if not lazy_names:
+        return
+
+    module_names = _names_of_imported_modules(module)
+    for name in lazy_names:
+        if name in module_names:
+            continue
+        try:
+            getattr(module, name)
+        except (Exception, SystemExit) as error:  # Perhaps only some workers need the import.
+            logger.warning(
+                "cannot import %s:%s, so it is not served if it is a remote function: %s: %s",
+                module.__name__,
+                name,
+                type(error).__name__,
+                error,
+            )
+
+
+def _names_of_imported_modules(module: ModuleType) -> set[str]:
+    """Return the names that a module binds with ``import x``, or none if it has no source."""
+    try:
+        statements = ast.parse(inspect.getsource(module)).body
+    except OSError, TypeError, SyntaxError:
+        return set()
+    return {
+        alias.asname or alias.name.partition(".")[0]
+        for statement in statements
+        if isinstance(statement, ast.Import)
+        for alias in statement.names
+    }
+
+
 def _own_functions(module: ModuleType) -> list[Function]:
+    _resolve_lazy_imports(module)
     return [
         function
         for function in _module_functions(module).values()

@@ -42,7 +42,7 @@ from tests.support.cli_lab import (
     tls_flags,
 )
 from tests.support.page_client import ask
-from tests.support.platforms import needs_posix, posix_signal
+from tests.support.platforms import needs_posix, needs_python_3_15, posix_signal
 from tests.support.process import STOP_SIGNAL, run_program, send_signal, until, until_gone
 from tests.support.programs import require_hosts
 from tests.support.tls_lab import Lab
@@ -178,7 +178,7 @@ def test_lifespan_with_an_undefined_annotation(write_modules):
     assert Lifespan.load("app:lifespan").function is sys.modules["app"].lifespan
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="it needs lazy imports")
+@needs_python_3_15("lazy imports")
 def test_lazily_imported_function(write_modules):
     write_modules(api=API, app="lazy from api import embed\nlazy from missing import broken")
     assert [function.name for function in load_functions(["app:embed"])] == ["embed"]
@@ -186,6 +186,33 @@ def test_lazily_imported_function(write_modules):
         load_functions(["app:broken"])
     with pytest.raises(CommandError, match="cannot import app:broken: ModuleNotFoundError"):
         Lifespan.load("app:broken")
+
+
+@needs_python_3_15("lazy imports")
+@pytest.mark.parametrize("prefix", ["lazy ", "__lazy_modules__ = ['bodies']\n"])
+def test_lazily_imported_implementation_is_served(write_modules, prefix):
+    write_modules(
+        api=API,
+        bodies="import api\nembed = api.embed.implement(lambda: 'body')",
+        app=f"lazy from api import rank\n{prefix}from bodies import embed",
+    )
+    assert [function.implementation() for function in load_functions(["app"])] == ["body"]
+
+
+@needs_python_3_15("lazy imports")
+def test_lazily_imported_modules_stay_unloaded(write_modules):
+    write_modules(large="", huge="", app=f"lazy import large, huge as alias\n{dedent(API)}")
+    assert load_functions(["app"])
+    assert not {"large", "huge"} & sys.modules.keys()
+
+
+@needs_python_3_15("lazy imports")
+@pytest.mark.parametrize("line", ["import missing_dependency", "raise SystemExit(0)"])
+def test_lazy_import_that_fails_is_reported(write_modules, caplog, line):
+    write_modules(gpu=line, app=f"lazy from gpu import train\n{dedent(API)}")
+    assert [function.name for function in load_functions(["app"])] == ["embed", "renamed"]
+    [message] = caplog.messages
+    assert message.startswith("cannot import app:train, so it is not served")
 
 
 @pytest.mark.parametrize("line", ["import missing_dependency", "raise SystemExit(0)", "def ("])
