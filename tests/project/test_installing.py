@@ -40,6 +40,26 @@ def test_reinstalling_leaves_a_loaded_module_intact_with_a_fake_compiler(tmp_pat
         assert (loaded.read(), installed.read_text()) == ("old", "new")
 
 
+@pytest.mark.parametrize(
+    ("built", "packed"),
+    [
+        ("_quick.abi3.so", "_quick.abi3.so"),
+        ("_quick.abi3-x86_64-linux-gnu.so", "_quick.abi3.so"),  # From Python 3.15.
+        ("_quick.pyd", "_quick.pyd"),
+    ],
+)
+def test_stable_abi_module_has_a_name_that_every_python_finds(tmp_path, monkeypatch, built, packed):
+    require_modules("hatchling")
+    hook_class = runpy.run_path(str(ROOT / "hatch_build.py"))["CustomBuildHook"]
+    hook = hook_class(str(tmp_path), {}, None, None, "", "wheel")
+    monkeypatch.setattr(hook, "_compile", lambda stable: tmp_path / built)
+    monkeypatch.setenv("BARNACLE_TRIO_BUILD", "abi3")
+
+    build_data = {"force_include": {}}
+    hook.initialize("standard", build_data)
+    assert list(build_data["force_include"].values()) == [f"barnacle_trio/etf/{packed}"]
+
+
 def test_page_of_the_package_links_to_the_repository():
     require_modules("hatchling")
     from hatchling.builders.wheel import WheelBuilder
