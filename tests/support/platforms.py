@@ -52,8 +52,8 @@ def needs_posix(feature):
 
 
 def needs_python_3_15(feature):
-    """Skip the test on Python 3.14, which lacks the feature."""
-    return pytest.mark.skipif(sys.version_info < (3, 15), reason=f"it needs Python 3.15: {feature}")
+    """Skip the test on Python 3.14, which lacks the feature. ``.ci/check`` selects these tests."""
+    return pytest.mark.needs_python_3_15(feature)
 
 
 def _can_cap_retransmission_delay():
