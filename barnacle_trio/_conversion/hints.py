@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
-from collections.abc import Container, Mapping
+from collections.abc import Container
 from datetime import date, datetime
 from types import NoneType, UnionType
 from typing import (
@@ -19,17 +20,24 @@ from typing import (
     get_origin,
 )
 
+from barnacle_trio._errors import ConfigurationError
 from .evaluation import (
     Deferred,
     alias_value,
-    class_hints,
-    is_type_alias,
+    bound_of,
+    default_of,
+    has_default,
     map_arguments,
     own_annotations,
+    own_hints,
 )
 from .frozen_time import is_frozen, unfrozen
+from .generics import bases_of, bindings_of, bindings_of_bases, has_type_variables, substitute
+from .scopes import is_type_alias
 
 _Metadata: TypeAlias = tuple[Any, ...]
+
+_MAX_ALIAS_DEPTH = 100  # An alias can be its own value.
 
 # These are compared by name, because `typing_extensions` has its own versions of them.
 _QUALIFIERS = frozenset({"Final", "NotRequired", "ReadOnly", "Required"})
@@ -123,15 +131,68 @@ def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
     elif isinstance(annotation, NewType):
         inner = annotation.__supertype__
     elif isinstance(annotation, TypeVar):
-        choices = annotation.__constraints__
-        inner = Union[choices] if choices else annotation.__bound__ or Any  # noqa: UP007
+        inner = _meaning_of_unbound(annotation)
     elif isinstance(annotation, Deferred):
-        inner = annotation.evaluate()
+        inner = _evaluate_deferred(annotation)
     elif is_type_alias(origin):
-        inner = _substitute(alias_value(origin), _type_arguments(annotation))
+        inner = _value_of(annotation)
+    elif origin is Literal:
+        return _without_aliases(annotation), metadata
     else:
         return annotation, metadata
     return _peel(inner, metadata)
+
+
+def _meaning_of_unbound(variable: TypeVar) -> Any:
+    """Return the type of a variable that has no argument, such as that of a generic function.
+
+    The bound comes before the default, because each call may choose another type within it.
+    """
+    bound = bound_of(variable)
+    if bound not in (None, object, Any):
+        return bound
+    return default_of(variable) if has_default(variable) else Any
+
+
+def _evaluate_deferred(deferred: Deferred) -> Any:
+    annotation = deferred.evaluate()
+    if has_type_variables(annotation):  # In `Tree[int]`, Python has not replaced the `T` in quotes.
+        raise ConfigurationError(
+            f"the quoted {deferred!r} in a recursive alias cannot get its type arguments: define "
+            "the alias with a `type` statement"
+        )
+    return annotation
+
+
+def _value_of(alias: Any) -> Any:
+    return substitute(alias_value(class_of(alias)), bindings_of(alias))
+
+
+def expand_alias(annotation: Any) -> Any:
+    """Return what an alias stands for. Unlike `unwrap`, this strips no other wrapper."""
+    for _ in range(_MAX_ALIAS_DEPTH):
+        if not is_type_alias(class_of(annotation)):
+            break
+        annotation = _value_of(annotation)
+    return annotation
+
+
+def _without_aliases(literal: Any) -> Any:
+    """Replace each alias within a `Literal` with its values."""
+    if not any(map(is_type_alias, get_args(literal))):
+        return literal
+
+    values: list[Any] = []
+    for value in get_args(literal):
+        if not is_type_alias(value):
+            values.append(value)
+            continue
+        for member in union_members(value):
+            if get_origin(member) is Literal:
+                values += get_args(member)
+            else:  # The conversion refuses any class that is left.
+                values.append(None if member is NoneType else member)
+    return Literal[tuple(values)]
 
 
 def _is_pydantic_name(annotation: Any, names: Container[str | None]) -> bool:
@@ -164,23 +225,61 @@ def field_hints(annotation: Any) -> dict[str, Any]:
 
     For ``Box[int]``, a field that is declared as ``item: T`` has the annotation ``int``.
     """
-    cls = class_of(annotation)
-    hints, own = class_hints(cls), own_annotations(cls)
+    cls, bindings = class_of(annotation), bindings_of_bases(annotation)
+    if is_typed_dict(cls):
+        declarers = _declarers_of_keys(cls)
+    else:
+        declarers = {name: base for base in reversed(cls.__mro__) for name in own_annotations(base)}
 
-    for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
-        if not isinstance(class_of(base), type):
-            continue
-        if is_typed_dict(cls):  # It copies the annotations of its bases, so they look like its own.
-            declared = own_annotations(class_of(base))
-            inherited = [name for name in declared if own.get(name) == declared[name]]
-        else:
-            declared = class_hints(class_of(base))
-            inherited = [n for n in declared if n not in own and hints.get(n) == declared[n]]
-        base_hints = field_hints(base)
-        hints |= {name: base_hints[name] for name in inherited}
+    hints = {base: own_hints(base) for base in set(declarers.values())}
+    return {
+        name: substitute(hints[base][name], bindings.get(base, {}))
+        for name, base in declarers.items()
+    }
 
-    arguments = _type_arguments(annotation)
-    return {name: _substitute(hint, arguments) for name, hint in hints.items()}
+
+def _declarers_of_keys(cls: type) -> dict[str, type]:
+    """Return for each key of a `TypedDict` whether the class or which of its bases has declared it.
+
+    The class copies the annotations of its bases, so they look like its own.
+    """
+    own = own_annotations(cls)
+    declarers = dict.fromkeys(own, cls)
+    for base in map(class_of, bases_of(cls)):
+        annotations, hints = own_annotations(base), own_hints(base)
+        for key, declarer in _declarers_of_keys(base).items():
+            # Each evaluation creates new metadata, which may not compare equal, as with `Field()`.
+            if own.get(key) == annotations[key] or (
+                has_type_variables(hints[key])
+                and without_metadata(own.get(key)) == without_metadata(annotations[key])
+            ):
+                declarers[key] = declarer
+    return declarers
+
+
+def constructor_hints(annotation: Any) -> dict[str, Any]:
+    """Like `field_hints`, but for the parameters of the class's ``__init__``."""
+    declarer = next(base for base in class_of(annotation).__mro__ if "__init__" in vars(base))
+    constructor = vars(declarer)["__init__"]
+    if not inspect.isfunction(constructor):
+        return {}
+    bindings = bindings_of_bases(annotation).get(declarer, {})
+    hints = own_hints(constructor, within=declarer)
+    return {name: substitute(hint, bindings) for name, hint in hints.items() if name != "return"}
+
+
+def model_hints(model: Any) -> dict[str, Any]:
+    """Like `field_hints`, for a pydantic model, which has substituted all but the defaults."""
+    bindings = bindings_of(model)
+    fields = model.model_fields
+    return {name: substitute(field.annotation, bindings) for name, field in fields.items()}
+
+
+def without_metadata(annotation: Any) -> Any:
+    """Replace ``Annotated[X, ...]`` with ``X``, at any depth."""
+    if get_origin(annotation) is Annotated:
+        return without_metadata(get_args(annotation)[0])
+    return map_arguments(without_metadata, annotation)
 
 
 def replace_self(annotation: Any, record: Any) -> Any:
@@ -188,17 +287,3 @@ def replace_self(annotation: Any, record: Any) -> Any:
     if annotation is Self:
         return record
     return map_arguments(lambda argument: replace_self(argument, record), annotation)
-
-
-def _type_arguments(annotation: Any) -> dict[Any, Any]:
-    parameters = getattr(class_of(annotation), "__parameters__", ())
-    return dict(zip(parameters, get_args(annotation), strict=False))
-
-
-def _substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
-    if isinstance(annotation, TypeVar):
-        return arguments.get(annotation, annotation)
-    parameters = getattr(annotation, "__parameters__", ())
-    if not (arguments and parameters and get_origin(annotation)):
-        return annotation
-    return annotation[tuple(arguments.get(parameter, parameter) for parameter in parameters)]
