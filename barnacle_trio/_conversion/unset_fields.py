@@ -11,10 +11,13 @@ from __future__ import annotations
 import operator
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
-from datetime import date
+from datetime import date, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import partial
+from pathlib import PurePath
 from typing import Any, get_args
+from uuid import UUID
 
 from barnacle_trio.etf import Atom
 from .base import MISSING
@@ -27,6 +30,7 @@ UNSET = Atom("__unset__")
 _MAX_KNOWN_FLAGS = 64  # For each model. Its instances usually have only a few combinations.
 PYTHON = Atom("__python__")  # In a broadcast, it replaces `UNSET`; see `class_names`.
 _CONTAINERS = (list, dict, set, frozenset, tuple, *FROZEN_DICT)
+_SCALARS = (int, float, str, bytes, Enum, Decimal, date, time, timedelta, UUID, PurePath)
 
 
 class UnsetFields:
@@ -42,6 +46,7 @@ class UnsetFields:
     def __init__(self, model: Any, *, may_change_fields: bool) -> None:
         self._may_change_fields = may_change_fields
         self._is_table = is_sqlmodel(model) and hasattr(model, "__table__")
+        self.fields = model.model_fields
         self._field_count = len(model.model_fields)
         self._known_flags: dict[frozenset[str], bytes] = {}  # By the fields that are set.
         fields = {} if _reads_raw_input(model) else model.model_fields
@@ -127,9 +132,7 @@ def _plain_default(field: Any) -> Any:
 
     default = field.default
     is_empty = type(default) in _CONTAINERS and not default
-    is_scalar = (
-        isinstance(default, int | float | str | bytes | Enum | None) or type(default) is date
-    )
+    is_scalar = default is None or isinstance(default, _SCALARS)
     return default if is_empty or is_scalar else MISSING
 
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import timedelta
+from decimal import Decimal
 from itertools import compress, product
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
@@ -409,3 +411,83 @@ def test_model_without_one_of_its_fields_gets_flags_for_the_others(send):
     del partial.a
     received = send([whole, partial, whole], list[Three])
     assert [model.model_fields_set for model in received] == [{"b"}] * 3
+
+
+INVALID_DEFAULTS = {
+    "decimal": (Decimal, Field(Decimal(0), gt=0)),
+    "int for a decimal": (Decimal, Field(0, gt=0)),
+    "int for a float": (float, Field(0, gt=0)),
+    "timedelta": (timedelta, Field(timedelta(0), gt=timedelta(0))),
+    "list": (list[pydantic.PositiveInt], [0]),
+    "factory": (Decimal, Field(default_factory=lambda: Decimal(0), gt=0)),
+    "factory with data": (float, Field(default_factory=lambda data: len(data["name"]), gt=9)),
+}
+
+
+@STYLES
+@pytest.mark.parametrize("field", INVALID_DEFAULTS.values(), ids=INVALID_DEFAULTS)
+def test_unset_default_need_not_be_a_valid_input(send, style, field):
+    model = create_model("Offer", id=(UUID, Field(default_factory=uuid4)), name=str, limit=field)
+    offer = model(name="tea")
+    assert send(offer, model, style=style) == offer
+    assert send([offer], list[model], style=style)[0].model_fields_set == {"name"}
+
+
+@pytest.mark.parametrize("field", INVALID_DEFAULTS.values(), ids=INVALID_DEFAULTS)
+def test_invalid_default_is_refused_if_it_was_set(send, field):
+    model = create_model("Offer", name=str, limit=field)
+    offer = model(name="tea")
+    offer.limit = offer.limit
+    with pytest.raises(ConversionError, match=r"^limit.*greater than"):
+        send(offer, model)
+
+
+def test_invalid_default_of_another_version_is_refused(send):
+    old = create_model("Offer", price=(float, -1))
+    with pytest.raises(ConversionError, match=r"^price: .*greater than 0"):
+        send(old(), old, create_model("Offer", price=(float, Field(0, gt=0))))
+
+
+def test_error_names_the_invalid_field_beside_an_invalid_default(send):
+    model = create_model("Offer", price=(float, Field(0, gt=0)), count=pydantic.PositiveInt)
+    with pytest.raises(ConversionError, match=r"^count: "):
+        send(model.model_construct(count=0), model)
+
+
+@pytest.mark.parametrize(
+    "field",
+    [(timedelta, timedelta(hours=1)), (Address, OSLO), (Address, Field(default_factory=Address))],
+    ids=["timedelta", "model", "factory"],
+)
+def test_validator_sees_any_default_as_unset(send, field):
+    class Schedule(create_model("Base", other=field, cron=(str | None, None))):
+        @model_validator(mode="after")
+        def require_one(self):
+            assert len(self.model_fields_set) == 1
+            return self
+
+    assert send(Schedule(cron="@daily"), Schedule).model_fields_set == {"cron"}
+
+
+def test_invalid_default_beside_a_validator_that_modifies_its_input(send):
+    class Offer(BaseModel):
+        name: str
+        price: int = Field(0, gt=0)
+
+        @model_validator(mode="before")
+        @classmethod
+        def take_all(cls, data):
+            return {name: data.pop(name) for name in list(data)}
+
+    assert send(Offer(name="tea"), Offer) == Offer(name="tea")
+
+
+def test_invalid_default_is_not_replaced_by_that_of_an_init(send):
+    old = create_model("Offer", price=(int, Field(0, gt=0)))
+
+    class Offer(old):
+        def __init__(self, **data):
+            super().__init__(**{"price": 5} | data)
+
+    with pytest.raises(ConversionError, match="greater than 0"):
+        send(old(), old, Offer)
