@@ -26,7 +26,14 @@ from tests.support.platforms import needs_python_3_15
 
 pytestmark = needs_python_3_15("frozendict")
 
-frozendict = getattr(builtins, "frozendict", dict)
+
+class Placeholder(dict):
+    """Lets Python 3.14 build the parameters of the tests that it skips."""
+
+    __hash__ = object.__hash__
+
+
+frozendict = getattr(builtins, "frozendict", Placeholder)
 ONE = frozendict(a=1)
 
 
