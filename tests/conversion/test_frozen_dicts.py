@@ -74,7 +74,9 @@ class Limits(frozendict):
     pass
 
 
-@pytest.mark.parametrize("value", [{"a": 1}, OrderedDict(a=1), Limits(a=1)], ids=repr)
+@pytest.mark.parametrize(
+    "value", [{"a": 1}, OrderedDict(a=1), Limits(a=1)], ids=["dict", "ordered", "subclass"]
+)
 def test_other_dicts_stand_for_a_frozendict(value):
     assert repr(round_trip(value, frozendict[str, int])) == repr(ONE)
 
