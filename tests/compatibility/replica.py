@@ -1,4 +1,4 @@
-"""The programs of the rolling upgrade. They use only what the manual of every release shows.
+"""The programs of the rolling upgrade. They use only what the manual of the release shows.
 
 Usage: ``python replica.py replica NAME FOLDER``, or ``python replica.py client NAME FOLDER``.
 Both append what they do to ``FOLDER/journal``, and end cleanly on SIGTERM.

@@ -1,4 +1,4 @@
-"""A release does not say whether a function has ``name=``, so its module must not count."""
+"""A release's function with ``name=`` matches today's function of that name in any module."""
 
 import pytest
 

@@ -50,6 +50,8 @@ def test_reinstalling_leaves_a_loaded_module_intact_with_a_fake_compiler(tmp_pat
 )
 def test_stable_abi_module_has_a_name_that_every_python_finds(tmp_path, monkeypatch, built, packed):
     require_modules("hatchling")
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        pytest.skip("free-threaded Python has no compiled module")
     hook_class = runpy.run_path(str(ROOT / "hatch_build.py"))["CustomBuildHook"]
     hook = hook_class(str(tmp_path), {}, None, None, "", "wheel")
     monkeypatch.setattr(hook, "_compile", lambda stable: tmp_path / built)
