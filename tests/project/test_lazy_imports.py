@@ -97,12 +97,13 @@ async def test_documented_filter_lets_all_imports_be_lazy(tmp_path):
         from barnacle_trio import remote
         from barnacle_trio.testing import open_client
 
-        @remote
+        @remote(in_process=True, max_concurrent=1)
         def double(number: int) -> int:
             return 2 * number
 
-        with open_client(double) as client:
-            print(client.run(double, 21))
+        if __name__ == "__main__":
+            with open_client(double) as client:
+                print(client.run(double, 21))
     """
     assert await output_of(tmp_path, source, "-X", "lazy_imports=all") == "42\n"
 
