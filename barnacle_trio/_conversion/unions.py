@@ -16,6 +16,7 @@ from .errors import ConversionError, mismatch, quote
 from .hints import is_subclass, name_of, union_members
 from .records import get_by_text_key
 from .scalars import USUAL_INPUTS, from_numpy_scalar
+from .sentinels import is_sentinel, untyped_or_sentinel
 from .steps import mark_optional
 from .subclasses import built_in_base
 
@@ -70,7 +71,8 @@ def _optional(name: str, other: Conversion, resolver: Resolver) -> Conversion:
 
 def _plain_union(name: str, members: list[Any], resolver: Resolver) -> Conversion:
     if Any in members:
-        return resolver.resolve(Any)
+        untyped, sentinels = resolver.resolve(Any), list(filter(is_sentinel, members))
+        return untyped_or_sentinel(name, untyped, sentinels, resolver) if sentinels else untyped
 
     conversions = [resolver.resolve(member) for member in members]
     if len(conversions) == 1:

@@ -25,6 +25,7 @@ from .evaluation import is_type_alias
 from .frozen_dicts import FROZEN_DICT
 from .hints import class_of, is_typed_dict
 from .pydantic_classes import is_equal, is_model, is_sqlmodel
+from .sentinels import is_sentinel
 
 UNSET = Atom("__unset__")
 _MAX_KNOWN_FLAGS = 64  # For each model. Its instances usually have only a few combinations.
@@ -132,7 +133,7 @@ def _plain_default(field: Any) -> Any:
 
     default = field.default
     is_empty = type(default) in _CONTAINERS and not default
-    is_scalar = default is None or isinstance(default, _SCALARS)
+    is_scalar = default is None or is_sentinel(default) or isinstance(default, _SCALARS)
     return default if is_empty or is_scalar else MISSING
 
 

@@ -14,6 +14,8 @@ Records: TypeAlias = tuple[int, ...]
 # A field, and the field that another version has instead, each as ``Class.field``.
 Replacement: TypeAlias = tuple[str, str]
 
+_EXTRA_ITEMS = "**"  # Like a field's name, for the records in the extra items of a `TypedDict`.
+
 
 class Layout(NamedTuple):
     """The fields of one record class, each with the records within its annotation."""
@@ -45,6 +47,8 @@ def describe_records(
     while len(layouts) < len(found):
         record = found[len(layouts)]
         fields = tuple((name, number(field)) for name, field in _fields_of(record).items())
+        if record.extra_items is not None and (records := number(record.extra_items)):
+            fields += ((_EXTRA_ITEMS, records),)
         layouts.append(Layout(record.name, bool(record.tuple_fields), fields))
     return outermost, tuple(layouts)
 
@@ -58,7 +62,8 @@ def _records_in(conversion: Conversion, seen: set[Conversion]) -> Iterator[Conve
         yield conversion
     elif conversion not in seen:  # An alias can be recursive.
         seen.add(conversion)
-        for part in (*conversion.delegates, *conversion.elements):
+        parts = (*conversion.delegates, *conversion.elements, conversion.extra_items)
+        for part in filter(None, parts):
             yield from _records_in(part, seen)
 
 

@@ -238,6 +238,6 @@ def test_class_that_pydantic_refuses_is_refused():
     @pydantic.with_config(extra="allow")
     @dataclass
     class Open(Checked):
-        cents: int = field(init=False)
+        cents: int = field(default=1, init=False)
 
     assert "pydantic cannot run the validators of Open" in annotation_error(Open)
