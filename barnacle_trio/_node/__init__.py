@@ -13,7 +13,7 @@ the status             `status.py` collects it; `status_service.py` exchanges it
 metrics                `metrics.py`, `function_metrics.py`
 the function table     `function_survey.py` collects it from the peers
 `current_node`         `current.py`, `serving_node.py`
-`drain_on_signal`      `signal_block.py`
+`drain_on_signal`      `signal_block.py`, `signal_listeners.py`
 `Node.ping`            `liveness.py`, which also implements `Node.wait_for_process`
 a blocked event loop   `watchdog.py` keeps the peers connected, and logs the blocking code
 =====================  ======================================================================

@@ -8,12 +8,21 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from barnacle_trio._global.asyncio_cleanup import POLL_INTERVAL
+from barnacle_trio._util.user_code import is_cancelled_asyncio_task, let_drain_return
 from ._guest import GuestRun
 
 
 @asynccontextmanager
-async def enter_scope(scope: trio.CancelScope, guest: GuestRun) -> AsyncIterator[None]:
-    """Like ``with scope:``, for an asyncio task. A Trio task enters the scope on its behalf."""
+async def enter_scope(
+    scope: trio.CancelScope, guest: GuestRun, *, is_nested: bool
+) -> AsyncIterator[None]:
+    """Like ``with scope:``, for an asyncio task. A Trio task enters the scope on its behalf.
+
+    If the scope ``is_nested`` in another one, both may be cancelled together. The task is then
+    cancelled only by the outer scope, since a second cancellation would interrupt its cleanup.
+    """
+    task = asyncio.current_task()
     timeout = asyncio.timeout(None)  # It tells its own cancellation from those of other code.
     is_open = True
     was_cancelled = False
@@ -21,6 +30,10 @@ async def enter_scope(scope: trio.CancelScope, guest: GuestRun) -> AsyncIterator
     async def wait_in_scope() -> None:
         with scope:
             await trio.sleep_forever()
+        if is_nested:
+            await let_drain_return()  # The outer cancellation may have to pass through task groups.
+            while is_cancelled_asyncio_task(task):  # noqa: ASYNC110 - asyncio has no event for it
+                await trio.sleep(POLL_INTERVAL)
         if is_open:
             timeout.reschedule(guest.loop.time())
 

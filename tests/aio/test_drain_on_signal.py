@@ -6,10 +6,13 @@ import signal
 import pytest
 import trio
 
-from barnacle_trio import remote
+from barnacle_trio import PeerUnreachable, aio, remote
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
+from tests.node.test_drain_on_signal import Announcer
 from tests.support.memory_pairs import A, B
+
+C = "c@memory"
 
 
 def stop():
@@ -162,3 +165,118 @@ async def test_cancellation_during_the_cleanup_is_not_swallowed():
         task = asyncio.create_task(work())
         await asyncio.wait([task])
         assert task.cancelled()
+
+
+async def await_task(server):
+    await server
+
+
+async def cancel_in_cleanup(server):
+    try:
+        await wait_forever()
+    finally:
+        server.cancel()
+
+
+@pytest.mark.parametrize("block", [await_task, cancel_in_cleanup])
+@in_loop
+async def test_earlier_server_finishes_its_call(block):
+    async with open_memory_nodes(A, B) as (a, b):
+        await a.connect(B)
+        server = asyncio.create_task(a.serve(stop_and_finish))
+        await b.workers(stop_and_finish)
+        await asyncio.sleep(0.01)
+        async with a.drain_on_signal(60):
+            call = asyncio.create_task(b.run(stop_and_finish))
+            await block(server)
+
+        assert await call == "done"
+        await asyncio.wait([server])
+
+
+@in_loop
+async def test_earlier_server_can_be_cancelled_before_the_signal():
+    async with open_memory_nodes(A) as (a,):
+        server = asyncio.create_task(a.serve(stop_and_finish))
+        await asyncio.sleep(0.01)
+        async with a.drain_on_signal(60):
+            server.cancel()
+            await asyncio.wait([server])
+        assert server.cancelled()
+
+
+@in_loop
+async def test_owner_is_announced_until_it_is_done():
+    log = []
+
+    class QuickAnnouncer(Announcer):
+        async def leave(self, _local):
+            await trio.lowlevel.checkpoint()
+            log.append("goodbye")
+
+    async with open_memory_nodes(A) as (a,), a.drain_on_signal(60), a.lock("leader"):
+        try:
+            async with aio.open_barnacle(QuickAnnouncer(log), a):
+                stop()
+                await wait_forever()
+        finally:
+            await asyncio.sleep(0.3)
+            log.append("saved")
+
+    assert log == ["saved", "goodbye", "silent"]
+
+
+@pytest.mark.parametrize("task", ["same", "child"])
+@in_loop
+async def test_nested_blocks_finish_the_call_and_the_cleanup(task):
+    log = []
+
+    async def inner(c, b):
+        async with c.drain_on_signal(60):
+            calls.append(asyncio.create_task(b.run(stop_and_finish)))
+            try:
+                await c.serve(stop_and_finish)
+            finally:
+                await asyncio.sleep(0.1)
+                log.append("saved")
+
+    calls = []
+    async with open_memory_nodes(A, B, C) as (a, b, c):
+        await b.connect(C)
+        async with a.drain_on_signal(60) as scope, asyncio.TaskGroup() as tasks:
+            await (inner(c, b) if task == "same" else tasks.create_task(inner(c, b)))
+            await wait_forever()
+
+        assert await calls[0] == "done"
+        assert log == ["saved"]
+        assert scope.cancelled_caught
+        assert asyncio.current_task().cancelling() == 0
+        assert not b.nodes.value
+
+
+@in_loop
+async def test_block_in_a_task_that_the_outer_block_does_not_cancel():
+    async def inner():
+        async with b.drain_on_signal(60) as scope:
+            stop()
+            await wait_forever()
+        return scope.cancelled_caught
+
+    async with open_memory_nodes(A, B) as (a, b):
+        async with a.drain_on_signal(60):
+            task = asyncio.create_task(inner())
+            await wait_forever()
+        assert await task
+
+
+@in_loop
+async def test_message_of_late_cleanup_fails():
+    async with open_memory_nodes(A, B) as (a, _b), a.drain_on_signal(60):
+        await a.connect(B)
+        try:
+            stop()
+            await wait_forever()
+        finally:
+            await a.nodes.wait_value(lambda nodes: not nodes)
+            with pytest.raises(PeerUnreachable, match="cannot be delivered"):
+                await a.send(("box", B), 1)

@@ -12,16 +12,21 @@ from barnacle_trio import (
     Atom,
     ConfigurationError,
     GlobalName,
+    PeerUnreachable,
     ProcessDown,
+    barnacle_child,
     epmd,
     open_barnacle,
+    open_pubsub,
     remote,
+    supervise,
 )
 from barnacle_trio._util import stop_signals
 from tests.support.memory_pairs import A, B
 
 GRACE = 100
 NAME = Atom("nap")
+C = "c@memory"
 
 
 @pytest.fixture
@@ -31,6 +36,14 @@ async def pair(network):
         await a.connect(B)
         await trio.sleep(1)
         yield a, b
+
+
+@pytest.fixture
+async def c(network, b):
+    """A second node of the program that gets the signal. Only `b` is connected to it."""
+    async with network.open_node(C, hidden=True) as node:
+        await node.connect(B)
+        yield node
 
 
 @pytest.fixture
@@ -379,10 +392,10 @@ async def test_ignored_signal_stays_ignored(autojump_clock, a):
     assert not scope.cancelled_caught
 
 
-async def test_second_block_is_refused(autojump_clock, a, b):
+async def test_second_block_for_one_node_is_refused(autojump_clock, a):
     async with a.drain_on_signal() as scope:
         with pytest.raises(RuntimeError, match="already open"):
-            async with b.drain_on_signal():
+            async with a.drain_on_signal():
                 pass
         stop()
         await wait_all_tasks_blocked()
@@ -409,3 +422,336 @@ async def test_other_thread_is_refused(network):
 async def test_invalid_grace_is_refused(autojump_clock, a):
     with pytest.raises(ConfigurationError, match="grace"):
         a.drain_on_signal(-1)
+
+
+# -- a barnacle in the block -----------------------------------------------------------------------
+
+
+class Announcer:
+    """A strategy like `gossip`, which logs when it says goodbye and when its task ends."""
+
+    announces = True
+
+    def __init__(self, log):
+        self.log = log
+
+    async def __call__(self, _local):
+        return []
+
+    async def serve(self, _local, *, changed, task_status):
+        task_status.started()
+        try:
+            await trio.sleep_forever()
+        finally:
+            self.log.append("silent")
+
+    async def leave(self, _local):
+        await trio.sleep(1)
+        self.log.append("goodbye")
+
+
+async def in_open_barnacle(strategy, node):
+    async with open_barnacle(strategy, node):
+        await trio.sleep_forever()
+
+
+async def in_supervisor(strategy, node):
+    await supervise(barnacle_child(strategy, node))
+
+
+@pytest.mark.parametrize("run_barnacle", [in_open_barnacle, in_supervisor])
+@pytest.mark.parametrize("cause", ["signal", "node.drain"])
+async def test_owner_is_announced_until_it_is_done(autojump_clock, a, nursery, run_barnacle, cause):
+    log = []
+    with trio.fail_after(30):
+        async with a.drain_on_signal(GRACE), trio.open_nursery() as tasks:
+            tasks.start_soon(run_barnacle, Announcer(log), a)
+            tasks.start_soon(a.run_singleton, NAME, partial(clean_up, 10, log))
+            await trio.sleep(15)
+            if cause == "signal":
+                stop()
+            else:
+                nursery.start_soon(a.drain, GRACE)
+
+    await wait_all_tasks_blocked()
+    assert log == ["saved", "goodbye", "silent"]
+
+
+async def test_owner_is_announced_when_the_block_drains_the_barnacle(autojump_clock, a, nursery):
+    log = []
+    async with (
+        open_barnacle(Announcer(log), a) as barnacle,
+        a.drain_on_signal(GRACE),
+        a.lock("leader"),
+    ):
+        try:
+            await barnacle.drain(GRACE)
+        finally:
+            await clean_up(10, log)
+
+    await wait_all_tasks_blocked()
+    assert log == ["saved", "goodbye", "silent"]
+
+
+async def test_barnacle_of_an_owner_does_not_delay_the_cleanup(autojump_clock, a, b, nursery):
+    stopping = trio.Event()
+
+    @remote
+    async def poll() -> None:
+        await stopping.wait()
+
+    await nursery.start(a.serve, poll)
+    with trio.fail_after(30):
+        async with a.drain_on_signal(GRACE), a.lock("leader"):
+            try:
+                async with open_barnacle(Announcer([]), a):
+                    nursery.start_soon(b.run, poll)
+                    await trio.sleep(1)
+                    stop()
+                    await trio.sleep_forever()
+            finally:
+                stopping.set()
+
+
+async def test_announcements_end_with_the_barnacle_without_a_drain(autojump_clock, a):
+    log = []
+    async with a.drain_on_signal(GRACE):
+        with trio.move_on_after(1):
+            await in_open_barnacle(Announcer(log), a)
+        assert log == ["silent"]
+
+
+# -- a server outside the block --------------------------------------------------------------------
+
+
+async def test_cleanup_can_cancel_an_earlier_server(autojump_clock, a, b, nursery):
+    server_scope = trio.CancelScope()
+
+    async def serve(task_status):
+        with server_scope:
+            await a.serve(nap, task_status=task_status)
+
+    await nursery.start(serve)
+    with trio.fail_after(10):
+        async with stopping_during(partial(b.run, nap, 1000)) as outcome, a.drain_on_signal(GRACE):
+            try:
+                await trio.sleep_forever()
+            finally:
+                server_scope.cancel()
+
+    assert outcome == ["lost"]
+
+
+# -- two nodes in one program ----------------------------------------------------------------------
+
+
+async def run_nested(first, second, work, graces=(GRACE, GRACE)):
+    async with first.drain_on_signal(graces[0]), second.drain_on_signal(graces[1]):
+        await work()
+
+
+async def run_side_by_side(first, second, work, graces=(GRACE, GRACE)):
+    async def run(node, grace, work):
+        async with node.drain_on_signal(grace):
+            await work()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, first, graces[0], trio.sleep_forever)
+        nursery.start_soon(run, second, graces[1], work)
+
+
+two_blocks = pytest.mark.parametrize("run_blocks", [run_nested, run_side_by_side])
+
+
+@two_blocks
+@pytest.mark.parametrize("server", ["first", "second"])
+async def test_signal_drains_each_node_with_a_block(autojump_clock, a, b, c, run_blocks, server):
+    handler = signal.getsignal(signal.SIGTERM)
+    serve = partial((a if server == "first" else c).serve, nap)
+    with trio.fail_after(15):
+        async with stopping_during(partial(b.run, nap, 10)) as outcome:
+            await run_blocks(a, c, serve)
+
+    assert outcome == [Atom("done")]
+    assert not b.nodes.value | b.hidden_nodes.value
+    assert signal.getsignal(signal.SIGTERM) == handler
+
+
+@two_blocks
+async def test_running_call_can_use_the_other_node(autojump_clock, a, b, c, nursery, run_blocks):
+    @remote
+    async def forward() -> Atom:
+        await trio.sleep(10)
+        return await c.run(nap, 1)
+
+    await nursery.start(b.serve, nap)
+    async with stopping_during(partial(b.run, forward)) as outcome:
+        await run_blocks(a, c, partial(a.serve, forward))
+
+    assert outcome == [Atom("done")]
+
+
+@two_blocks
+async def test_each_node_keeps_its_own_grace(autojump_clock, a, b, c, run_blocks):
+    async with stopping_during(partial(b.run, nap, 10)) as outcome:
+        await run_blocks(a, c, partial(c.serve, nap), graces=(0, GRACE))
+
+    assert outcome == [Atom("done")]
+
+
+@two_blocks
+async def test_second_signal_ends_both_graces(
+    autojump_clock, a, b, c, nursery, run_blocks, distinct_signals
+):
+    async def stop_again():
+        await trio.sleep(5)
+        stop()
+
+    nursery.start_soon(stop_again)
+    with trio.fail_after(10):
+        async with stopping_during(partial(b.run, nap, 1000)) as outcome:
+            await run_blocks(a, c, partial(c.serve, nap))
+
+    assert outcome == ["lost"]
+
+
+async def test_owner_in_the_inner_block_is_announced_until_it_is_done(autojump_clock, a, c):
+    log = []
+    async with (
+        c.drain_on_signal(GRACE),
+        a.drain_on_signal(GRACE),
+        open_barnacle(Announcer(log), a),
+        a.lock("leader"),
+    ):
+        stop()
+        await clean_up(10, log)
+
+    await wait_all_tasks_blocked()
+    assert log == ["saved", "goodbye", "silent"]
+
+
+async def test_inner_node_stays_open_during_the_outer_cleanup(autojump_clock, a, c):
+    async with c.open_mailbox() as mailbox, trio.open_nursery() as nursery:
+        nursery.start_soon(mailbox.receive)
+        async with a.drain_on_signal(GRACE):
+            try:
+                async with c.drain_on_signal(GRACE):
+                    stop()
+                    await trio.sleep_forever()
+            finally:
+                with pytest.raises(trio.ClosedResourceError):
+                    await c.send(("box", B), "late")
+                await clean_up(10, [])
+        nursery.cancel_scope.cancel()
+
+
+async def test_block_that_opens_after_the_signal_drains_too(autojump_clock, a, b, c, nursery):
+    async def open_late():
+        await trio.sleep(5)
+        async with c.drain_on_signal(GRACE):
+            await trio.sleep_forever()
+
+    with trio.fail_after(15):
+        async with stopping_during(partial(b.run, nap, 10)), trio.open_nursery() as tasks:
+            tasks.start_soon(open_late)
+            async with a.drain_on_signal(GRACE):
+                await a.serve(nap)
+
+    assert not b.hidden_nodes.value
+
+
+async def test_drain_without_a_signal_leaves_the_other_node_alone(autojump_clock, a, b, c, nursery):
+    nursery.start_soon(run_side_by_side, a, c, trio.sleep_forever)
+    await trio.sleep(1)
+    await a.drain()
+    await trio.sleep(20)
+    assert b.hidden_nodes.value == {C}
+
+
+async def test_server_of_a_node_without_a_block_finishes_its_call(autojump_clock, a, b, c):
+    with trio.fail_after(15):
+        async with stopping_during(partial(b.run, nap, 10)) as outcome, a.drain_on_signal(GRACE):
+            await c.serve(nap)
+
+    assert outcome == [Atom("done")]
+    assert c.nodes.value | c.hidden_nodes.value == {B}, "only the program drains that node"
+
+
+async def test_steady_calls_to_a_node_without_a_block_end_in_time(autojump_clock, a, b, c):
+    outcomes = set()
+
+    async def call_steadily(delay):
+        await trio.sleep(delay)
+        while True:
+            outcomes.add(await b.run(nap, 2))
+
+    async with stopping_during(trio.lowlevel.checkpoint), trio.open_nursery() as callers:
+        callers.start_soon(call_steadily, 0.5)
+        callers.start_soon(call_steadily, 1.5)
+        with trio.fail_after(10):
+            async with a.drain_on_signal(GRACE):
+                await c.serve(nap)
+        await c.drain()
+        callers.cancel_scope.cancel()
+
+    assert outcomes == {Atom("done")}
+
+
+# -- messages of the cleanup -----------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def in_cleanup(node, *, after):
+    """Run the block in the cleanup of a signal block, some seconds after the signal."""
+    async with node.drain_on_signal(GRACE):
+        try:
+            stop()
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(after)
+                yield
+
+
+@pytest.mark.parametrize("seconds", [0, 0.1, 0.3])
+async def test_message_of_prompt_cleanup_arrives(autojump_clock, a, b, seconds):
+    async with b.open_mailbox("box") as box:
+        async with in_cleanup(a, after=seconds):
+            await a.send(box.pid, 1)
+        assert len(box) == 1
+
+
+async def test_message_of_late_cleanup_fails_immediately(autojump_clock, a):
+    # The slow goodbye keeps the connection open, although the last messages were delivered.
+    async with (
+        open_pubsub(a, "app") as pubsub,
+        open_barnacle(Announcer([]), a),
+        a.open_mailbox() as own,
+        in_cleanup(a, after=0.7),
+    ):
+        assert a.nodes.value == {B}
+        with trio.fail_after(0.01):
+            with pytest.raises(PeerUnreachable, match="this node is leaving"):
+                await a.cast(("box", B), 1)
+            with pytest.raises(trio.WouldBlock, match="this node is leaving"):
+                a.send_nowait(("box", B), 1)
+            with pytest.raises(trio.ClosedResourceError, match="drained"):
+                await a.broadcast("box", 1)
+            with pytest.raises(trio.ClosedResourceError, match="drained"):
+                await pubsub.broadcast("topic", 1)
+
+            await a.send(own.pid, 1)
+            assert await own.receive() == 1
+
+
+async def test_task_outside_the_block_can_send_until_the_goodbye(autojump_clock, a, b):
+    async def send_late():
+        await trio.sleep(0.7)
+        await a.send(box.pid, 1)
+
+    async with b.open_mailbox("box") as box, open_barnacle(Announcer([]), a):
+        async with trio.open_nursery() as outside:
+            outside.start_soon(send_late)
+            async with in_cleanup(a, after=5):
+                pass
+        assert len(box) == 1

@@ -17,7 +17,7 @@ class ActiveCalls:
     def __init__(self, local: str) -> None:
         self._local = local
         self._counters: dict[Callable[[], int], None] = {}
-        self._progress: trio.Event | None = None  # Exists only while `wait_done` runs.
+        self._progress: trio.Event | None = None  # Exists only once `wait_done` has to wait.
         self.refusing = False  # Whether new calls from peers are refused.
         self.drain_started = trio.Event()  # Once set, long-running work goes to other nodes.
         self.drain_callbacks: dict[Callable[[], object], None] = {}  # Called by `start_drain`.
@@ -49,6 +49,7 @@ class ActiveCalls:
         """Report that a call may have finished, so that `wait_done` counts the calls again."""
         if self._progress is not None:
             self._progress.set()
+            self._progress = None
 
     def refuses(self, caller: str) -> bool:
         """Return whether a new call from the node ``caller`` must be refused.
@@ -65,9 +66,7 @@ class ActiveCalls:
     async def wait_done(self) -> None:
         """Wait until no call is active."""
         await trio.lowlevel.checkpoint()
-        try:
-            while len(self):
+        while len(self):
+            if self._progress is None:  # The drains of several nodes can share it.
                 self._progress = trio.Event()
-                await self._progress.wait()
-        finally:
-            self._progress = None
+            await self._progress.wait()
