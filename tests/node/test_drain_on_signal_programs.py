@@ -5,10 +5,11 @@ import signal
 import pytest
 import trio
 
+from barnacle_trio import PeerUnreachable
 from barnacle_trio._util.stop_signals import REPEATED_SIGNAL_SECONDS
 from tests.support.cli_lab import run_python
 from tests.support.platforms import needs_posix
-from tests.support.process import WAIT_TIMEOUT
+from tests.support.process import WAIT_TIMEOUT, until
 
 pytestmark = [pytest.mark.real_time, needs_posix("they send SIGTERM, or fork")]
 
@@ -57,3 +58,21 @@ async def test_forked_child_can_be_terminated(loop):
         result = await program.end(None)
 
     assert (result.code, result.out) == (0, f"{-signal.SIGTERM}\n"), result
+
+
+async def test_cleanup_cannot_send_to_a_busy_beam_node_after_the_goodbye(node, beam):
+    await node.connect(beam.name)
+    connection = node._runtime.peers.get(beam.name)
+    beam.freeze()
+    try:
+        async with node.drain_on_signal():
+            try:
+                signal.raise_signal(signal.SIGTERM)
+                await trio.sleep_forever()
+            finally:
+                with trio.CancelScope(shield=True):
+                    await until(lambda: connection.sent_goodbye)
+                    with pytest.raises(PeerUnreachable, match="cannot be delivered"):
+                        await node.send(("box", beam.name), "last result")
+    finally:
+        beam.thaw()
