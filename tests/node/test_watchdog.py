@@ -22,6 +22,7 @@ from barnacle_trio._node import watchdog
 from barnacle_trio._util.real_clock import RealClock
 from tests.support.beam import COOKIE, unique
 from tests.support.cluster_lab import open_nodes
+from tests.support.platforms import needs_posix
 from tests.support.process import WAIT_TIMEOUT, run_program, until
 from tests.support.tls_lab import Lab
 
@@ -110,6 +111,51 @@ async def test_blocked_node_stays_connected(secure, size, tmp_path, caplog):
         await until(lambda: " s by compute (" in caplog.text)  # The event, after the stall.
     [warning] = [message for message in caplog.messages if "is blocked by compute (" in message]
     assert "handle (" in warning.partition("called by ")[2]
+
+
+def test_late_watchdog_sends_ticks_and_blames_nothing(monkeypatch, caplog):
+    """The thread is late at every check if it gets the GIL only between long C calls."""
+    connection = mock.Mock(is_local=False)
+    monitor = watchdog.LoopMonitor("a@h", [connection])
+    monkeypatch.setattr(watchdog, "_monitors", [monitor])
+    times = check_times(intervals=5)
+    for now in times:
+        watchdog._check_loops(now, is_late=True)
+    assert connection.writer.tick_from_thread.call_count >= len(times)
+    assert not caplog.messages
+
+
+GIL_HOLDER = """
+import ctypes, sys, trio
+from barnacle_trio import open_node
+
+def hold_gil(steps):
+    for _ in range(steps):
+        ctypes.PyDLL(None).usleep(2_200_000)
+    return steps
+
+async def hold_gil_in_loop(steps):
+    return hold_gil(steps)
+
+async def main(name, cookie):
+    async with open_node(name, cookie=cookie) as node, trio.open_nursery() as nursery:
+        await nursery.start(node.serve_process, "thread", hold_gil)
+        await nursery.start(node.serve_process, "loop", hold_gil_in_loop)
+        print("ready", flush=True)
+
+trio.run(main, *sys.argv[1:])
+"""
+
+
+@pytest.mark.slow
+@needs_posix("usleep")
+@pytest.mark.parametrize("place", ["loop", "thread"])
+async def test_node_whose_c_calls_hold_the_gil_in_steps_stays_connected(node, place):
+    name = unique("worker")
+    async with run_program(sys.executable, "-c", GIL_HOLDER, name, COOKIE) as worker:
+        await worker.line("ready")
+        assert await node.ping(name)
+        assert await node.call((place, name), 6) == 6
 
 
 async def test_nodes_in_one_loop_send_no_ticks(caplog):
