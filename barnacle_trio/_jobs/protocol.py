@@ -50,6 +50,7 @@ ABANDONED = Atom("abandoned")
 SPLIT = Atom("split")
 ALONE = Atom("alone")
 FAILURE = Atom("failure")
+OUT_OF_MEMORY = Atom("out_of_memory")
 
 BUSY = Atom("busy")
 INFINITY = Atom("infinity")
