@@ -1,10 +1,11 @@
-"""A released node gets the last messages of today's script, although it is busy."""
+"""Last messages, dropped messages and oversized calls between a release and today's package."""
 
 import pytest
 
 from barnacle_trio import open_node
-from tests.compatibility.releases import MARKS, RELEASES
-from tests.node.test_delivery_sockets import LARGE, STORE, thaw_later
+from tests.compatibility.releases import MARKS, RELEASES, TODAY
+from tests.node.test_delivery_sockets import LARGE, STORE, hide_counters, thaw_later
+from tests.node.test_dropped_messages import SMALL_STORE
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -12,7 +13,12 @@ pytestmark = MARKS
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize(("count", "size"), [(1, LARGE), (90, 10_000)])
-async def test_busy_released_node_gets_everything(run_version, nursery, release, count, size):
+@pytest.mark.parametrize("has_counters", [True, False])
+async def test_busy_released_node_gets_everything(
+    run_version, nursery, monkeypatch, release, count, size, has_counters
+):
+    if not has_counters:
+        hide_counters(monkeypatch)
     name = unique("store")
     async with run_version(release, STORE, name, COOKIE) as store:
         await store.line("ready")
@@ -25,3 +31,77 @@ async def test_busy_released_node_gets_everything(run_version, nursery, release,
             await node.send(("inbox", name), b"last")
 
         assert await store.line("received") == f"received {count}"
+
+
+FLOOD = """
+import sys, trio
+from barnacle_trio import open_node
+
+async def main(name, cookie, store):
+    async with open_node(name, cookie=cookie) as node:
+        for _ in range(100):
+            await node.send(("inbox", store), bytes(1000))
+        assert await node.ping(store)
+        assert node.status().peers[store].downs == 0
+
+trio.run(main, *sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("is_sender_released", [True, False])
+async def test_drop_disturbs_neither_version(run_version, release, is_sender_released):
+    sender, receiver = (release, TODAY) if is_sender_released else (TODAY, release)
+    name = unique("store")
+    async with run_version(receiver, SMALL_STORE, name, COOKIE) as store:
+        await store.line("ready")
+        async with run_version(sender, FLOOD, unique("script"), COOKIE, name) as script:
+            result = await script.end(None)
+        await store.wait(lambda: "is full" in store.err)
+    assert (script.process.returncode, result.err) == (0, "")
+
+
+MEASURE = """
+import sys, trio
+from barnacle_trio import ProcessDown, open_node, remote
+from barnacle_trio._jobs import protocol
+
+@remote(name="measure")
+async def measure(data: bytes) -> int:
+    return len(data)
+
+def decode(packed, limits, decode=protocol.decode_payload):
+    if protocol.packed_size(packed) > 100_000:
+        raise MemoryError
+    return decode(packed, limits)
+
+async def serve(name, cookie):
+    protocol.decode_payload = decode
+    async with open_node(name, cookie=cookie) as node, trio.open_nursery() as nursery:
+        await nursery.start(node.serve, measure)
+        print("ready", flush=True)
+
+async def call(name, cookie, *workers):
+    async with open_node(name, cookie=cookie) as node:
+        for worker in workers:
+            await node.connect(worker)
+        try:
+            await node.run(measure.options(retries=3), bytes(200_000))
+        except ProcessDown as error:
+            print(error.reason.name, await node.run(measure, b"small"), flush=True)
+
+trio.run(call if sys.argv[3:] else serve, *sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_oversized_call_of_a_released_caller_ends_one_worker(node, run_version, release):
+    names = [unique("worker"), unique("worker")]
+    async with (
+        run_version(TODAY, MEASURE, names[0], COOKIE) as one,
+        run_version(TODAY, MEASURE, names[1], COOKIE) as other,
+    ):
+        await one.line("ready")
+        await other.line("ready")
+        async with run_version(release, MEASURE, unique("caller"), COOKIE, *names) as caller:
+            await caller.line("system_limit 5")

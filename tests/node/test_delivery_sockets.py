@@ -11,6 +11,7 @@ import trio
 
 from barnacle_trio import PeerUnreachable, open_node
 from barnacle_trio._node import delivery
+from barnacle_trio._platform import sockets
 from barnacle_trio.distribution._connections import connection as connection_module
 from barnacle_trio.distribution._connections import peers
 from tests.support.beam import COOKIE, unique
@@ -236,6 +237,74 @@ async def test_exit_needs_no_time_on_a_clock_that_stands_still(mock_clock, node)
             await script.send(inbox.pid, 1)
         assert await inbox.receive() == 1
     mock_clock.rate = 1  # The embedded port mapper needs time to end.
+
+
+# -- Systems that do not report acknowledgements ---------------------------------------------------
+
+BURST = bytes(2 * connection_module.INITIAL_WINDOW_BYTES)
+
+
+def hide_counters(monkeypatch):
+    """Make the sockets of this process report what they do on macOS and Windows."""
+    monkeypatch.setattr(sockets, "_count_bytes", lambda _sock, _request: 0)
+    monkeypatch.setattr("barnacle_trio.distribution._connections.network._tcp_info", lambda _: b"")
+
+
+@pytest.fixture
+def no_counters(monkeypatch):
+    hide_counters(monkeypatch)
+
+
+@needs_freezing
+@pytest.mark.parametrize("end", ["block", "drain", "disconnect"])
+async def test_busy_peer_gets_everything_without_counters(
+    no_counters, environment, nursery, monkeypatch, caplog, end
+):
+    monkeypatch.setattr("barnacle_trio._node.drain.SLOW_READER_TIMEOUT", 0)
+    async with open_store() as store:
+        async with open_node(unique("script"), cookie=COOKIE) as node:
+            await node.connect(store.name)
+            store.freeze()
+            nursery.start_soon(thaw_later, store)
+            for _ in range(90):
+                await node.send(("inbox", store.name), bytes(10_000))
+            await node.send(("inbox", store.name), b"last")
+            if end == "drain":
+                await node.drain(WAIT_TIMEOUT)
+            elif end == "disconnect":
+                await node.disconnect(store.name)
+
+        assert await store.line("received") == "received 90"
+    assert "may be lost" not in caplog.text
+
+
+@needs_freezing
+@pytest.mark.parametrize(
+    ("message", "raises"), [(b"short", False), (BURST, True)], ids=["short", "burst"]
+)
+async def test_frozen_peer_without_counters(no_counters, monkeypatch, message, raises):
+    async def script(store):
+        async with open_node(unique("script"), cookie=COOKIE) as node:
+            await node.connect(store.name)
+            store.freeze()
+            await node.send(("inbox", store.name), message)
+
+    monkeypatch.setattr(delivery, "STALL_TIMEOUT", 0.2)
+    async with open_store() as store:
+        with pytest.raises(PeerUnreachable, match="may be lost") if raises else nullcontext():
+            await script(store)
+
+
+@needs_freezing
+async def test_burst_that_the_peer_has_read_does_not_count_later(no_counters, monkeypatch):
+    monkeypatch.setattr(peers, "PROBE_INTERVAL", 3600)  # The burst itself must cause a probe.
+    async with open_store() as store, open_node(unique("script"), cookie=COOKIE) as node:
+        await node.send(("inbox", store.name), BURST)
+        connection = node._runtime.peers.get(store.name)
+        await until(lambda: not connection.has_unconfirmed_messages)
+        store.freeze()
+        await node.send(("inbox", store.name), b"short")
+        assert not connection.has_unconfirmed_burst
 
 
 # -- BEAM nodes ------------------------------------------------------------------------------------

@@ -19,12 +19,13 @@ from barnacle_trio._status.model import JobState
 from barnacle_trio._util.home_thread import HomeThread
 from barnacle_trio._util.logs import RateLimitedLogger
 from barnacle_trio.distribution._connections.connection import Connection
+from barnacle_trio.distribution._connections.drops import FULL, TOO_LARGE
 from barnacle_trio.distribution._protocol import control
 from barnacle_trio.distribution._protocol.control import GEN_CALL, NOTSUP, Identifiers
 from barnacle_trio.distribution._protocol.fragments import is_fragment
 from barnacle_trio.etf import Atom, Limits, Pid, Reference
 from .active_calls import ActiveCalls
-from .inbox import NORMAL, Inbox
+from .inbox import NORMAL, Exit, Inbox
 from .links import NOCONNECTION, Links
 from .monitors import FindGlobalName, Monitors
 from .pending import PendingReply
@@ -64,6 +65,9 @@ class Processes:
         # The outgoing calls, keyed by encoded reference. A call uses the same reference as the
         # alias for its reply and as the reference of its monitor.
         self.calls: dict[bytes, PendingReply] = {}
+        # The peer whose data is being handled. The router sets it, because the compiled code
+        # delivers messages without their sender.
+        self.reading_from = signals.local
 
         self.table = self.table_class()
         self.services = self.table.services
@@ -77,7 +81,7 @@ class Processes:
         self._oversized_log = RateLimitedLogger(logger)
 
         self._handle_spawn_request: Callable[[NodeName, control.SpawnRequest], None]
-        self._on_reject = self._fail_rejected_call  # All inboxes share this bound method.
+        self._on_reject = self._handle_rejected_message  # All inboxes share this bound method.
         signals.register_local_handler(self.handle)
 
     def register_spawn_handler(
@@ -253,11 +257,23 @@ class Processes:
 
         self.signals.dispatch_local()
 
-    def _fail_rejected_call(self, inbox: Inbox, message: Any) -> None:
-        """If the message that a full mailbox rejected is a call, make that call fail."""
-        caller = control.caller_from_message(message)
-        self.monitors.fail_call(self.signals.local, inbox.pid, caller)
-        self.signals.dispatch_local()
+    def _handle_rejected_message(self, inbox: Inbox, message: Any) -> None:
+        """Notify the sender of a message that a full mailbox has rejected. A call fails."""
+        signals = self.signals
+        if caller := control.caller_from_message(message):
+            self.monitors.fail_call(signals.local, inbox.pid, caller)
+            signals.dispatch_local()
+        elif type(message) is not Exit:
+            sender = signals.local if signals.is_dispatching else self.reading_from
+            self._report_drop(sender, FULL, inbox)
+
+    def _report_drop(self, sender: NodeName, reason: Atom, inbox: Inbox) -> None:
+        if not inbox.reports_drops:
+            return
+        if sender == self.signals.local:
+            self.signals.drops.record(sender, reason, inbox.name)
+        else:
+            self.signals.drops.send(sender, reason, inbox.pid, inbox.name)
 
     def _handle_oversized_message(
         self,
@@ -269,9 +285,14 @@ class Processes:
     ) -> None:
         """Drop a message that exceeds the limits, and unblock any process that waits on it."""
         self._record_oversized(peer, entry, payload)
-        self.monitors.fail_call(peer, to, payload.caller)
-        if payload.answered is not None:
+        if payload.caller is not None:
+            self.monitors.fail_call(peer, to, payload.caller)
+        elif payload.answered is not None:
             self._report_oversized_reply(peer, payload.answered, payload)
+        elif entry is not None and entry.inbox.receives_oversized:
+            entry.inbox.deliver(payload)
+        elif entry is not None:
+            self._report_drop(peer, TOO_LARGE, entry.inbox)
         if payload.printed is not None and to in self.services:
             self.services[to](peer, payload.printed, size)
 
@@ -354,4 +375,5 @@ class Router:
         peer = connection.peer.name
         if isinstance(message, control.Unknown):
             self._log.warning("[%s] ignored unknown control message %s", peer, shorten(message.op))
+        self._processes.reading_from = peer
         self._processes.handle(peer, message, size)

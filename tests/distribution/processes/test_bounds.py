@@ -20,6 +20,7 @@ from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, encode
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from barnacle_trio.testing._memory import _MemoryInterface
 from tests.support.cluster_lab import open_all
+from tests.support.drops import take_drop
 from tests.support.intruder import open_intruder, reachable_node
 from tests.support.memory_pairs import A, B, C
 from tests.support.process import until
@@ -311,9 +312,7 @@ async def test_oversized_message_is_dropped(caplog):
             await wide.send(dest, 2)
             assert [await box.receive() for _ in range(2)] == [1, 2]
         assert box.rejected == 6
-        [line] = [
-            record.getMessage() for record in caplog.records if "dropped" in record.getMessage()
-        ]
+        [line] = [message for message in caplog.messages if "dropped a message" in message]
         assert line.startswith(
             "[b@memory] dropped a message to <Mailbox named 'box', 0 messages queued>: "
             "term has more than 1000"
@@ -323,6 +322,7 @@ async def test_oversized_message_is_dropped(caplog):
         await wide.send(box.pid, 3)
         assert await box.receive() == 3
         assert box.rejected == 7
+        assert "because of their size" in take_drop(wide)
         assert narrow.nodes.value == {B}
 
 
@@ -395,6 +395,7 @@ async def test_call_to_full_mailbox_fails(nodes):
             box.demonitor(ref)
         await wait_all_tasks_blocked()
         assert not busy._processes.table.by_pid[busy.pid].watchers
+        assert "its mailbox was full" in take_drop(a)
 
 
 async def test_builtin_processes_reply_or_fail_calls():

@@ -15,6 +15,7 @@ from barnacle_trio.distribution._processes.inbox import Down
 from barnacle_trio.epmd import Epmd
 from barnacle_trio.etf import Atom, EncodeError, Map
 from barnacle_trio.testing import MemoryNetwork
+from tests.support.drops import take_drop
 from tests.support.epmd_lab import says, stand_in
 from tests.support.memory_pairs import A, B
 from tests.support.platforms import needs_loopback_addresses
@@ -137,6 +138,7 @@ async def test_cancelled_receive_then_full_mailbox(single_node, caplog, autojump
         assert box.rejected == 3
         assert [await box.receive() for _ in range(2)] == [0, 1]
     assert "is full" in caplog.text
+    assert "its mailbox was full" in take_drop(single_node)
 
 
 async def test_send_from_thread_keeps_waiters(single_node):

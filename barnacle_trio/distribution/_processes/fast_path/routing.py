@@ -68,6 +68,7 @@ class FastRouter(Router):
     _processes: FastProcesses
 
     def on_data(self, connection: Connection, data: bytes) -> int:
+        self._processes.reading_from = connection.peer.name
         consumed_bytes, message_count = take_frames(
             data,
             connection.pid_prefix,
