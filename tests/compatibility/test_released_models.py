@@ -68,3 +68,59 @@ async def test_model_with_unset_fields(mapper, run_version, caller_version, work
             line = await caller.line("report", seconds=TIMEOUT_SECONDS)
 
     assert json.loads(line.removeprefix("report")) == [{"name": "Ann"}] * 3
+
+
+RECORDS = """
+import sys, trio
+from dataclasses import dataclass
+from decimal import Decimal
+from pydantic import BaseModel, field_validator
+from barnacle_trio import ConversionError, RemoteError, open_node, remote
+
+@dataclass
+class Transfer:
+    cents: int
+    dry_run = False
+
+    @field_validator("cents")
+    @classmethod
+    def check_cents(cls, cents):
+        assert cents > 0
+        return cents
+
+class Offer(BaseModel):
+    price: Decimal = Decimal("1.50")
+
+@remote
+def pay(transfers: list[Transfer], offer: Offer) -> tuple[list[Transfer], Offer]:
+    return transfers, offer
+
+async def serve(name, cookie):
+    async with open_node(name, cookie=cookie) as node, trio.open_nursery() as nursery:
+        await nursery.start(node.serve, pay)
+        print("ready")
+
+async def call(name, cookie, worker):
+    async with open_node(name, cookie=cookie) as node:
+        await node.connect(worker)
+        transfers, offer = await node.run(pay, [Transfer(5)], Offer())
+        try:
+            outcome = await node.run(pay, [Transfer(-5)], Offer())
+        except (ConversionError, RemoteError) as error:
+            outcome = type(error).__name__
+    print("report", transfers, offer, offer.model_fields_set, outcome)
+
+trio.run(serve if len(sys.argv) == 3 else call, *sys.argv[1:])
+"""
+
+
+@pytest.mark.parametrize(("caller_version", "worker_version"), PAIRS, ids=str)
+async def test_either_side_runs_the_validator(mapper, run_version, caller_version, worker_version):
+    name = unique("worker")
+    async with run_version(worker_version, RECORDS, name, COOKIE) as worker:
+        await worker.line("ready", seconds=TIMEOUT_SECONDS)
+        async with run_version(caller_version, RECORDS, unique("py"), COOKIE, name) as caller:
+            line = await caller.line("report", seconds=TIMEOUT_SECONDS)
+
+    error = "ConversionError" if caller_version == TODAY else "RemoteError"
+    assert line.strip() == f"report [Transfer(cents=5)] price=Decimal('1.50') set() {error}"
