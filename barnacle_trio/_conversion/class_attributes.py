@@ -7,12 +7,11 @@ harm: a receiver that needs one gets `AttributeError`.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Container, Iterable
 from enum import Enum
 from typing import Any
 
-from .base import MISSING, Conversion
+from .base import MISSING
 from .errors import ConversionError
 from .pydantic_classes import is_equal
 
@@ -34,41 +33,23 @@ def _is_plain(name: str, kind: type) -> bool:
     return not name.startswith("_") or issubclass(kind, int | float | str | Enum)
 
 
-def override_check(cls: type, names: Iterable[str]) -> Callable[[Any], None]:
-    """Return a function that raises `ConversionError` if an instance overrides one of ``names``."""
+def check_attributes(
+    names: Iterable[str], value: Any, rebuild: Callable[[], Any] | None = None
+) -> None:
+    """Raise `ConversionError` if the receiver would read the class's value for one of ``names``.
 
-    def check(value: Any) -> None:
-        for name in names:
-            # This runs for every record, so the usual case needs no call of a Python function.
-            if getattr(value, name, MISSING) is not getattr(cls, name, MISSING):
-                _refuse_override(value, name)
-
-    return check
-
-
-def refusing_overrides(conversion: Conversion, names: Iterable[str]) -> Conversion:
-    """Make the same check for a class whose constructor runs user code, such as ``__post_init__``.
-
-    An attribute that this code sets is accepted, because it runs at the receiver too.
+    If the constructor runs user code, which may set them, ``rebuild`` returns the receiver's copy.
     """
-
-    def dump(value: Any) -> Any:
-        term = conversion.dump(value)
-        if overridden := [name for name in names if name in vars(value)]:
-            rebuilt = vars(conversion.load(term))
-            for name in overridden:
-                if name not in rebuilt:
-                    _refuse_override(value, name)
-        return term
-
-    return dataclasses.replace(conversion, dump=dump)
-
-
-def _refuse_override(value: Any, name: str) -> None:
-    """Raise `ConversionError` unless the instance's attribute equals that of its class."""
-    cls = type(value)
-    if not is_equal(getattr(value, name), getattr(cls, name, MISSING), if_unknown=False):
-        raise ConversionError(
-            f"this attribute is not a field of {cls.__name__}, so it would arrive with the value "
-            "that the class has: make it a field, with an annotation"
-        )._prepend_name(name)
+    cls, received = type(value), None
+    for name in names:
+        item, default = getattr(value, name, MISSING), getattr(cls, name, MISSING)
+        if item is default:
+            continue
+        if received is None:
+            received = cls if rebuild is None else rebuild()
+        is_lost = getattr(received, name, MISSING) is default
+        if is_lost and not is_equal(item, default, if_unknown=False):
+            raise ConversionError(
+                f"this attribute is not a field of {cls.__name__}, so it would arrive with the "
+                "value that the class has: make it a field, with an annotation"
+            )._prepend_name(name)

@@ -24,7 +24,7 @@ def find_validator(cls: Any) -> str | None:
         return next((name for group in groups for name in group), None)
 
     for name, member in vars(cls).items():
-        is_from_pydantic = type(member).__module__.startswith("pydantic.")
+        is_from_pydantic = str(type(member).__module__).startswith("pydantic.")
         if is_from_pydantic and "Validator" in type(getattr(member, "decorator_info", 0)).__name__:
             return str(name)
 

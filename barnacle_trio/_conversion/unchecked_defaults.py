@@ -17,8 +17,8 @@ from .pydantic_classes import is_equal, is_pydantic_field
 def create_with_defaults(
     create: Callable[[dict[str, Any]], Any],
     fields: Mapping[str, Any],
-    values: dict[str, Any],
     optional: Iterable[str],
+    values: dict[str, Any],
 ) -> Any:
     """Return ``create(values)``. If it fails, try again without the values that are defaults.
 

@@ -111,7 +111,7 @@ def test_value_that_equals_that_of_the_class_is_accepted():
         limit = 1.5
 
     job = Job()
-    job.limit = 3 / 2 * len("a")
+    job.limit = float("1.5")  # It is another object.
     assert round_trip(job, Job).limit == 1.5
 
 
@@ -124,7 +124,28 @@ def test_attribute_that_the_constructor_sets_is_accepted():
         def __post_init__(self):
             self.total = sum(self.prices)
 
+    @dataclass
+    class Cart:
+        basket: Basket
+
+        def __post_init__(self):
+            pass
+
     assert round_trip([Basket([1, 2])], list[Basket])[0].total == 3
+    assert round_trip(Cart(Basket([1, 2])), Cart).basket.total == 3
+
+
+def test_attribute_that_the_constructor_resets_is_refused():
+    @dataclass
+    class Job:
+        dry_run = False
+
+        def __post_init__(self):
+            self.dry_run = False
+
+    job = Job()
+    job.dry_run = True
+    assert dump_error(job, Job).startswith("dry_run: ")
 
 
 def test_scratch_attributes_and_caches_are_accepted():
