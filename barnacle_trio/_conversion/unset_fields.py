@@ -21,10 +21,10 @@ from uuid import UUID
 
 from barnacle_trio.etf import Atom
 from .base import MISSING
-from .evaluation import is_type_alias
 from .frozen_dicts import FROZEN_DICT
 from .hints import class_of, is_typed_dict
 from .pydantic_classes import is_equal, is_model, is_sqlmodel
+from .scopes import is_type_alias
 from .sentinels import is_sentinel
 
 UNSET = Atom("__unset__")
