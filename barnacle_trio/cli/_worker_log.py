@@ -1,8 +1,9 @@
-"""Sends the log of ``barnacle serve`` to standard error, unless the root logger has a handler."""
+"""Prints the log records of ``barnacle serve`` for which the program has no handler."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 
 from barnacle_trio._errors import printable
 from barnacle_trio._util.workarounds.logging_config import all_loggers, keep_loggers_enabled
@@ -57,8 +58,32 @@ def ignore_being_alone() -> None:
 
 def _create_handler() -> logging.Handler:
     handler = logging.StreamHandler()
+    handler.addFilter(_should_print)
     handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     return handler
+
+
+def _should_print(record: logging.LogRecord) -> bool:
+    """Leave a record to the program's handlers, which may mask it or keep it in a private file."""
+    handlers = list(_program_handlers(record.name))
+    if record.levelno < logging.WARNING:
+        return not handlers
+
+    # A worker's problems must be seen. Django's default handlers discard them in production.
+    return record.name.partition(".")[0] == _LIBRARY or not any(
+        record.levelno >= handler.level for name, handler in handlers if name != "django"
+    )
+
+
+def _program_handlers(name: str) -> Iterator[tuple[str, logging.Handler]]:
+    """Yield the program's handlers of a logger and of its ancestors, with the loggers' names."""
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        for handler in logger.handlers:
+            is_ours = isinstance(handler.formatter, _EscapingFormatter)
+            if not (is_ours or isinstance(handler, logging.NullHandler)):
+                yield logger.name, handler
+        logger = logger.parent if logger.propagate else None
 
 
 class _EscapingFormatter(logging.Formatter):

@@ -92,6 +92,59 @@ async def test_library_with_a_null_handler_is_heard_in_the_lifespan(tmp_path, co
     assert log.count(line) == log.count(": no route") == 2
 
 
+PRIVATE_FILE = """
+audit = logging.getLogger("audit")
+audit.setLevel(logging.DEBUG)
+audit.addHandler(logging.FileHandler("audit.log"))
+audit.handlers[0].setLevel(logging.{level})
+logging.getLogger("audit.lib").addHandler(logging.NullHandler())
+"""
+
+
+@pytest.mark.parametrize(
+    ("place", "in_process"),
+    [("call", False), ("lifespan", False), pytest.param("call", True, marks=pytest.mark.slow)],
+)
+async def test_record_for_a_private_file_is_not_printed(tmp_path, place, in_process):
+    code = {place: "logging.getLogger('audit.lib').error('sesame'); audit.debug('sesame')"}
+    module = PRIVATE_FILE.format(level="INFO")
+    log = await log_of(tmp_path, module=module, in_process=in_process, **code)
+    assert_one_error(log, OUR_PREFIX)
+    assert "sesame" not in log
+    assert "sesame" in (tmp_path / "audit.log").read_text()
+
+
+async def test_warning_that_reaches_no_handler_is_printed(tmp_path):
+    module = PRIVATE_FILE.format(level="ERROR")
+    log = await log_of(tmp_path, module=module, call="audit.warning('stock is low')")
+    assert log.count("WARNING audit: stock is low") == 1
+
+
+async def test_handler_of_the_librarys_logger_hides_no_error(tmp_path):
+    module = "logging.getLogger('barnacle_trio').addHandler(logging.FileHandler('cluster.log'))"
+    assert_one_error(await log_of(tmp_path, module=module), OUR_PREFIX)
+
+
+@pytest.mark.slow
+async def test_default_handlers_of_django_hide_no_error(tmp_path):
+    require_modules("django")
+    private = {"class": "logging.FileHandler", "filename": "private.log"}
+    config = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"private": private},
+        "loggers": {"django.security": {"handlers": ["private"]}},
+    }
+    (tmp_path / "site_settings.py").write_text(f"LOGGING = {config}")
+    call = (
+        "logging.getLogger('django.db.backends').error('no receipt'); "
+        "logging.getLogger('django.security').error('sesame')"
+    )
+    log = await log_of(tmp_path, env=environ(DJANGO_SETTINGS_MODULE="site_settings"), call=call)
+    assert log.count("no receipt") == 1
+    assert "sesame" not in log
+
+
 async def test_functions_of_logging_are_not_replaced(tmp_path):
     functions = "logging.basicConfig, logging.config.dictConfig, logging.config.fileConfig"
     call = f"logging.error([f.__globals__['__name__'] for f in ({functions})])"
