@@ -17,6 +17,7 @@ worker     `scheduler.py`   `worker.py`
 
 `routing.py` decides which workers may get a call, and `avoidance.py` finds those that keep failing.
 Jobs reach a worker through `sessions.py` or `plain_calls.py`, and run in `turns.py`.
+`slot_gate.py` holds back the slots of a function whose calls may not be safe to overlap.
 
 A job's *nesting level* says whether another job waits for it, and whether that one holds a lock.
 Workers use it to prevent deadlocks; see `Level` in `protocol.py`, and `slots.py`.

@@ -2,12 +2,15 @@
 
 A wrapper may block, for example in `asyncio.run`, so it is called in a thread. What it returns is
 awaited or iterated in the event loop, with the context variables that the wrapper has set.
+
+A wrapper that finishes the call in its thread is really a plain function, whose calls must not
+overlap by default. Only its result shows that it does not, which is reported to a `SlotGate`.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection
 from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
@@ -15,6 +18,7 @@ from typing import Any, TypeAlias
 
 import trio
 
+from barnacle_trio._jobs.slot_gate import SlotGate
 from barnacle_trio._util.callables import function_name, is_async
 from barnacle_trio._util.workarounds.thread_advice import is_no_loop_error
 from .invocation import Around
@@ -35,17 +39,19 @@ def is_plain_wrapper(function: Callable[..., Any]) -> bool:
     return is_async_def(wrapped) and not is_async_def(function)
 
 
-def adapt_call(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+def adapt_call(wrapper: Callable[..., Any], gate: SlotGate) -> Callable[..., Any]:
     """Return a plain function, which returns a coroutine if the wrapper returns an awaitable."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        result, variables = _call(wrapper, args, kwargs)
+        result, variables = _call(wrapper, args, kwargs, gate)
         return _finish(result, variables) if inspect.isawaitable(result) else result
 
     return call
 
 
-def adapt_stream(wrapper: Callable[..., Any], around: Around | None) -> Callable[..., Any]:
+def adapt_stream(
+    wrapper: Callable[..., Any], gate: SlotGate, around: Around | None
+) -> Callable[..., Any]:
     """Return an async function, which returns the wrapper's iterable.
 
     ``around`` encloses the wrapper in its thread, as it does a plain function.
@@ -53,7 +59,7 @@ def adapt_stream(wrapper: Callable[..., Any], around: Around | None) -> Callable
 
     def call(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, _Variables]:
         with (around or nullcontext)():
-            return _call(wrapper, args, kwargs)
+            return _call(wrapper, args, kwargs, gate)
 
     async def start(*args: Any, **kwargs: Any) -> Any:
         result, variables = await _run_in_own_thread(partial(call, args, kwargs))
@@ -80,7 +86,7 @@ async def _run_in_own_thread[T](function: Callable[[], T]) -> T:
 
 
 def _call(
-    wrapper: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    wrapper: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], gate: SlotGate
 ) -> tuple[Any, _Variables]:
     """Return the wrapper's result, and the context variables that it has set."""
     before = copy_context()
@@ -94,6 +100,8 @@ def _call(
             ) from error
         raise
 
+    if inspect.isawaitable(result) or isinstance(result, AsyncIterable):
+        gate.open()
     return result, {
         variable: value
         for variable, value in copy_context().items()

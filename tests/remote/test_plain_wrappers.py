@@ -5,7 +5,7 @@ import functools
 import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from contextvars import ContextVar
 
 import anyio
@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError, remote
+from barnacle_trio._jobs.protocol import plain_group
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 from tests.remote.shop import open_cluster, read
@@ -133,6 +134,79 @@ async def test_a_hundred_calls_wait_concurrently():
         for number in range(100):
             nursery.start_soon(caller.run, meet, number)
     assert sorted(arrived) == list(range(100))
+
+
+async def check_own_loop_never_overlaps():
+    running, overlaps = [], []
+
+    async def work():
+        overlaps.append(len(running))
+        running.append(None)
+        await asyncio.sleep(0.005)
+        running.pop()
+
+    async def numbers() -> AsyncIterator[int]:
+        yield 1
+
+    @remote
+    @blocking
+    async def deposit() -> None:
+        await work()
+
+    stream = remote(functools.wraps(numbers)(lambda: asyncio.run(work()) or [1]))
+    async with open_memory_nodes("a@h") as (node,), anyio.create_task_group() as servers:
+        await servers.start(node.serve, deposit, stream)
+        for start in (lambda: node.run(deposit), lambda: read(node, stream)):
+            async with anyio.create_task_group() as calls:
+                for _ in range(10):
+                    calls.start_soon(start)
+        servers.cancel_scope.cancel()
+    assert overlaps == [0] * 20
+
+
+async def test_calls_with_their_own_loop_never_overlap_on_trio():
+    await check_own_loop_never_overlaps()
+
+
+@in_loop
+async def test_calls_with_their_own_loop_never_overlap_on_asyncio():
+    await check_own_loop_never_overlaps()
+
+
+async def test_stated_limit_lets_calls_with_their_own_loop_overlap():
+    barrier = threading.Barrier(3, timeout=WAIT_TIMEOUT)
+
+    @remote(max_concurrent=3)
+    @blocking
+    async def meet(_number: int) -> int:
+        return barrier.wait()
+
+    async with open_cluster(meet) as (caller, _), caller.run_many(meet, range(3)) as done:
+        assert sorted([job.result async for job in done]) == [0, 1, 2]
+
+
+async def test_first_stream_does_not_hold_up_the_others():
+    @remote
+    @recording
+    async def follow() -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep_forever()  # noqa: ASYNC119 - the worker closes it
+
+    async with open_cluster(follow) as (caller, _), AsyncExitStack() as stack:
+        for _ in range(3):
+            items = await stack.enter_async_context(caller.stream(follow))
+            assert await anext(items) == 1
+
+
+async def test_added_slots_are_announced_and_reported():
+    async with open_memory_nodes("a@h") as (node,), trio.open_nursery() as nursery:
+        await nursery.start(node.serve, call)
+        for slots in (1, 100):
+            assert len(await node.group_members("pg", plain_group("remote:call"))) == slots
+            [declared] = node._runtime.function_statistics.report().declared
+            assert declared.slots == slots
+            await node.run(call)
+        nursery.cancel_scope.cancel()
 
 
 async def test_cancellation_reaches_the_function():
