@@ -6,10 +6,9 @@ from typing import Protocol
 
 import trio
 
-from barnacle_trio._errors import BarnacleError, message_of
+from barnacle_trio._errors import BarnacleError, message_for_peers
 from barnacle_trio._events import RefreshResult
 from barnacle_trio._names import NodeName
-from barnacle_trio._status.conditions import error_text
 from barnacle_trio._status.model import Status
 from barnacle_trio._util.values import AsyncValue
 from barnacle_trio.etf import Atom
@@ -55,7 +54,7 @@ async def handle_control_call(barnacle: Controllable, request: object) -> object
     except trio.ClosedResourceError:
         return Atom("error"), Atom("closed")
     except BarnacleError as error:
-        return Atom("error"), _message_of(error)
+        return Atom("error"), message_for_peers(error)
     return Atom("error"), Atom("pending")
 
 
@@ -68,7 +67,7 @@ def _encode_result(result: RefreshResult) -> dict[object, object]:
         Atom("nodes"): _to_atoms(frozenset(result.nodes)),
         Atom("connected"): _to_atoms(frozenset(result.connected)),
         Atom("disconnected"): _to_atoms(frozenset(result.disconnected)),
-        Atom("failed"): {name: _message_of(error) for name, error in result.failed.items()},
+        Atom("failed"): {name: message_for_peers(error) for name, error in result.failed.items()},
         Atom("discovery_error"): _encode_error(result.discovery_error),
     }
 
@@ -86,8 +85,4 @@ def _encode_status(status: Status) -> dict[object, object]:
 
 
 def _encode_error(error: Exception | None) -> str | None:
-    return None if error is None else _message_of(error)
-
-
-def _message_of(error: Exception) -> str:
-    return error_text(error, 500) if isinstance(error, ExceptionGroup) else message_of(error)
+    return None if error is None else message_for_peers(error)

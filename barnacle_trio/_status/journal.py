@@ -36,6 +36,13 @@ class Timestamp(NamedTuple):
     wall: float
 
 
+class Redaction(NamedTuple):
+    """A part of an event's text that only the log may have, and its substitute in the status."""
+
+    logged: str
+    stored: str
+
+
 class UnloggedChange(NamedTuple):
     """A change that the log lacks, because its subject changed too often."""
 
@@ -105,6 +112,7 @@ class Journal:
         *,
         error: BaseException | None = None,
         traceback: bool = False,
+        redaction: Redaction | None = None,
         extra: Mapping[str, Any] | None = None,
         **details: Any,
     ) -> None:
@@ -115,7 +123,7 @@ class Journal:
             at=utc(self.wall()),
             event=event,
             level=logging.getLevelName(level),
-            text=text,
+            text=text if redaction is None else text.replace(redaction.logged, redaction.stored),
             error=None if error is None else type(error).__name__,
             **details,
         )

@@ -348,7 +348,7 @@ async def test_failure_is_logged_once(autojump_clock, caplog):
             await trio.sleep(100)
             world.strategy.answer = answer
         assert world.barnacle._info(trio.current_time()).discovery.failing_s == 200
-        assert world.barnacle._info(trio.current_time()).discovery.error == "refused"
+        assert world.barnacle._info(trio.current_time()).discovery.error == "OSError"
         await trio.sleep(100)
         assert world.barnacle._info(trio.current_time()).discovery.failing_s is None
     assert [line for line in caplog.messages if "discovery" in line] == [

@@ -78,8 +78,8 @@ def discovery_lines(node):
         (timeout_with_prefix, "inventory: ReadTimeout"),
         (timeout_outside_its_handler, "inventory: ReadTimeout"),
         (in_a_nursery(timeout), "ReadTimeout"),
-        (bug, "KeyError: 'nodes'"),
-        (in_a_nursery(ScriptedStrategy(KeyError("nodes"))), "KeyError: 'nodes'"),
+        (bug, "KeyError"),
+        (in_a_nursery(ScriptedStrategy(KeyError("nodes"))), "KeyError"),
         (addresses, "10.0.0.11"),
     ],
     ids=[

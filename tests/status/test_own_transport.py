@@ -170,10 +170,10 @@ async def test_failure_inside_a_nursery_is_named(autojump_clock, a, b, caplog):
     transport = custom_transport(a, connect=connect)
     async with open_barnacle(epmd([A]), transport, registered_name="barnacle"):
         _ok, result = await b.call(("barnacle", a.name), Atom("refresh"))
-        assert result[Atom("failed")] == {A.encode(): b"the back end refuses"}
-        assert "(the back end refuses)" in await _refresh(a)
-        assert a.status().peers[A].error.text == "the back end refuses"
-        assert "the back end refuses" in render_text(a.status().as_json())
+        assert result[Atom("failed")] == {A.encode(): b"ConnectionRefusedError"}
+        assert "(ConnectionRefusedError)" in await _refresh(a)
+        assert a.status().peers[A].error.text == "ConnectionRefusedError"
+        assert "ConnectionRefusedError" in render_text(a.status().as_json())
 
     assert warnings(caplog) == [f"[barnacle] cannot connect to {A}: the back end refuses; retrying"]
 

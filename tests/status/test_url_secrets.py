@@ -1,4 +1,4 @@
-"""HTTP clients quote the URL in their errors. Its password and its query are not passed on."""
+"""HTTP clients quote the URL in their errors. Its secrets must reach neither peers nor the log."""
 
 import pytest
 import trio
@@ -14,9 +14,12 @@ from barnacle_trio import (
     epmd,
     fallback,
     merge,
+    only,
     open_barnacle,
+    remember,
 )
 from barnacle_trio._formatting import hide_url_secrets
+from barnacle_trio._node.node import runtime_of
 from tests.support.memory_pairs import B
 
 MESSAGE = "503 Server Error for url: https://ann:sesame@inventory.test/nodes?token=sesame"
@@ -37,23 +40,69 @@ def assert_hidden(*values):
         assert "sesame" not in text
 
 
-@pytest.mark.parametrize("error_type", [OSError, DiscoveryError, RuntimeError])
-@pytest.mark.parametrize("wrap", [lambda strategy: strategy, merge, fallback])
-async def test_status_of_failing_strategy(autojump_clock, single_node, wrap, error_type):
+def assert_only_type(error_type, *values):
+    for text in map(str, values):
+        assert error_type.__name__ in text
+        assert "inventory.test" not in text
+
+
+async def read_as_peer(node, barnacle):
+    """Return everything that peers and the live page can read about a barnacle's errors."""
+    process = ("barnacle", node.name)
+    return (
+        await node.call(process, Atom("status")),
+        node.status().as_json(),
+        barnacle.status().as_json(),
+    )
+
+
+WRAPPERS = {
+    "none": lambda strategy, _path: strategy,
+    "merge": lambda strategy, _path: merge(strategy, epmd([B])),
+    "fallback": lambda strategy, _path: fallback(strategy),
+    "nested": lambda strategy, path: remember(only(merge(strategy, epmd([B])), "*"), path),
+}
+
+
+@pytest.fixture(params=WRAPPERS)
+def wrap(request, tmp_path):
+    return lambda strategy: WRAPPERS[request.param](strategy, tmp_path / "nodes")
+
+
+async def test_peers_see_a_discovery_error(autojump_clock, single_node, wrap):
+    strategy = wrap(failing(DiscoveryError))
+    async with open_barnacle(strategy, single_node, registered_name="barnacle") as barnacle:
+        await trio.sleep(1)
+        assert_hidden(*await read_as_peer(single_node, barnacle), barnacle.status())
+
+
+@pytest.mark.parametrize("error_type", [OSError, RuntimeError])
+async def test_peers_see_only_the_type_of_another_error(
+    autojump_clock, single_node, wrap, error_type
+):
     strategy = wrap(failing(error_type))
     async with open_barnacle(strategy, single_node, registered_name="barnacle") as barnacle:
         await trio.sleep(1)
-        reply = await single_node.call(("barnacle", single_node.name), Atom("status"))
-        assert_hidden(reply)
-        for status in single_node.status(), barnacle.status():
-            assert_hidden(status, status.as_json())
+        assert_only_type(error_type, *await read_as_peer(single_node, barnacle))
+        assert_hidden(barnacle.status())
 
 
-@pytest.mark.parametrize("error_type", [OSError, DiscoveryError])
-async def test_log_and_reply_to_refresh(autojump_clock, single_node, caplog, error_type):
-    async with open_barnacle(failing(error_type), single_node, registered_name="barnacle"):
+async def test_each_error_of_a_group_has_its_own_rule(autojump_clock, single_node):
+    async def fail(_name):
+        raise ExceptionGroup("", [OSError(MESSAGE), DiscoveryError("no replicas")])
+
+    async with open_barnacle(fail, single_node, registered_name="barnacle") as barnacle:
+        await trio.sleep(1)
+        seen = await read_as_peer(single_node, barnacle)
+    assert_only_type(OSError, *seen)
+    assert all("no replicas" in str(value) for value in seen)
+
+
+async def test_log_has_the_message_that_peers_do_not_get(autojump_clock, single_node, caplog, wrap):
+    async with open_barnacle(wrap(failing(OSError)), single_node, registered_name="barnacle"):
         reply = await single_node.call(("barnacle", single_node.name), Atom("refresh"))
-    assert_hidden(reply, caplog.text)
+    assert_only_type(OSError, reply, list(runtime_of(single_node).overview.journal.entries))
+    assert_hidden(caplog.text)
 
 
 @pytest.mark.parametrize("error_type", [OSError, RuntimeError])
@@ -62,7 +111,8 @@ async def test_status_of_failing_transport(autojump_clock, single_node, error_ty
     async with open_barnacle(epmd([B]), transport) as barnacle:
         await trio.sleep(1)
         for status in single_node.status(), barnacle.status():
-            assert_hidden(status, status.as_json())
+            assert_only_type(error_type, status.as_json())
+            assert_hidden(status)
 
 
 @pytest.mark.parametrize(
@@ -83,6 +133,7 @@ async def test_program_still_gets_the_whole_error(autojump_clock, single_node):
     async with open_barnacle(failing(OSError), single_node) as barnacle:
         with pytest.raises(DiscoveryError) as caught:
             await barnacle.refresh()
+    assert str(caught.value) == SHOWN
     assert str(caught.value.__cause__) == MESSAGE
 
 
