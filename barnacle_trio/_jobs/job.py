@@ -6,6 +6,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
+from barnacle_trio._errors import copy_exception
 from barnacle_trio._names import NodeName
 
 Result = TypeVar("Result", default=Any)  # A bare `Job` is a complete annotation.
@@ -42,7 +43,8 @@ class Job(Generic[Result]):
         self.node = node
         """The node that made the last attempt."""
         self._result: Result = result
-        self._error = error
+        # A traceback would refer to the frames that hold this job, and so form a cycle.
+        self._error = None if error is None else error.with_traceback(None)
 
     def __repr__(self) -> str:
         return f"Job({self.argument!r}, {self._error or self._result!r})"
@@ -51,7 +53,8 @@ class Job(Generic[Result]):
     def result(self) -> Result:
         """The return value. If the job failed, this raises what a single call would raise."""
         if self._error is not None:
-            raise self._error
+            # Only a copy gets a traceback, since a cycle would keep the argument in memory.
+            raise copy_exception(self._error)
         return self._result
 
 
@@ -61,7 +64,9 @@ def take_result(job: Job[Result]) -> Result:
     Otherwise, the job and the error would form a reference cycle through the traceback, which keeps
     the caller's arguments in memory.
     """
+    if job._error is None:
+        return job._result
     try:
-        return job.result
+        raise job._error
     finally:
         job._error = None

@@ -45,6 +45,7 @@ class Client:
     The client is a hidden node with a dynamic name and a barnacle, in a background thread. It does
     not listen, and starts no port mapper. It starts at its first call, and again in each forked
     child. It ends with its ``with`` block, with `close`, when it is garbage-collected, or at exit.
+    A pickle of it has only its arguments, including the cookie, and makes its own connections.
 
     Ctrl-C cancels the call that is waiting, and the client stays usable. Calls run with the
     caller's context variables, so they continue its OpenTelemetry trace. The caller's thread
@@ -90,9 +91,19 @@ class Client:
             connect_timeout=connect_timeout,
             max_message=max_message,
         )
-        self._loops = LoopPerProcess(partial(open_session, settings))
+        self._own_loops(LoopPerProcess(partial(open_session, settings)))
+
+    def _own_loops(self, loops: LoopPerProcess) -> None:
+        self._loops = loops
         # At exit, the program's own handlers may still make calls, so `_loop` stops the loop later.
-        weakref.finalize(self, self._loops.stop).atexit = False
+        weakref.finalize(self, loops.stop).atexit = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_loops": self._loops.unstarted_copy()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self._own_loops(self._loops)
 
     @overload
     def run(

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import trio
 
@@ -63,6 +63,12 @@ class _NodeClient(Client):
     def __init__(self, serving: ServingNode) -> None:
         self._serving = serving
         self._context = copy_context()
+
+    def __getstate__(self) -> NoReturn:
+        raise TypeError(
+            "the result of current_client() belongs to this process's node, and cannot be "
+            "pickled: pass a blocking.Client instead"
+        )
 
     def run(self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Like `Client.run`, for a served function that makes a nested call.

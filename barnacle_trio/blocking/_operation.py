@@ -144,7 +144,7 @@ def iterate_blocking[T](
     task.
     """
     operation = iterator.operation
-    unread = _UnreadItems(operation, max_unread)
+    unread = _UnreadItems(max_unread)
 
     async def forward(session: Session) -> None:
         with session.reachability.required(has_worker) as scope:
@@ -154,7 +154,7 @@ def iterate_blocking[T](
                     while True:
                         count = _post_items(operation, await read_ahead())
                         with session.reachability.suspended(scope):
-                            await unread.add(count)
+                            await unread.add(count, operation)
 
     try:
         operation.start(forward)
@@ -176,20 +176,19 @@ def _post_items(operation: Operation, items: list[Any]) -> int:
 class _UnreadItems:
     """Applies backpressure: counts the items that the caller's thread has not read yet.
 
-    It is used only in the event loop.
+    It is used only in the event loop. The operation's queue refers to it, so it must not refer to
+    the operation: that cycle would keep the unread items in memory.
     """
 
-    def __init__(self, operation: Operation, limit: int) -> None:
-        self._operation = operation
+    def __init__(self, limit: int) -> None:
         self._limit = limit
         self._count = 0
         self._waiter = trio.lowlevel.ParkingLot()
 
-    async def add(self, count: int) -> None:
+    async def add(self, count: int, operation: Operation) -> None:
         """Count the items that were just posted, and wait while too many are unread."""
         self._count += count
-        remove = partial(self._remove, count)
-        self._operation.call_in_caller(lambda: self._operation.loop.call_soon(remove))
+        operation.call_in_caller(partial(operation.loop.call_soon, partial(self._remove, count)))
         while self._count > self._limit:
             await self._waiter.park()
 

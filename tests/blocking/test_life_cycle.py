@@ -1,11 +1,14 @@
 """Closing, garbage collection, exit, Ctrl-C and forks."""
 
 import _thread
+import copy
 import json
 import os
+import pickle  # noqa: TID251 - only the tests' own pickles are loaded
 import signal
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,6 +17,7 @@ import trio
 from barnacle_trio import blocking, local_epmd
 from tests.blocking.programs import client_threads, wait_until
 from tests.blocking.worker import COOKIE, count, double, hang, hang_on
+from tests.support.lifetimes import tracking_resources
 from tests.support.platforms import needs_posix
 from tests.support.process import WAIT_TIMEOUT, send_signal
 
@@ -66,6 +70,38 @@ def test_close_ends_calls_of_other_threads(worker, client):
     worker.wait_for("hang ended", 3)
     with pytest.raises(trio.ClosedResourceError, match="this client was closed"):
         client.run(double, 1)
+
+
+def through_pickle(value):
+    return pickle.loads(pickle.dumps(value))  # noqa: S301
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, through_pickle])
+def test_copy_of_a_used_client_has_its_own_connection(worker, client, duplicate):
+    assert client.run(double, 1) == 2
+    other = duplicate(client)
+    assert other.run(double, 2) == 4
+    assert count_clients(client, worker) == 1
+
+    del other
+    wait_until(lambda: len(client_threads()) == 1)
+    assert client.run(double, 3) == 6
+
+    client.close()
+    with pytest.raises(trio.ClosedResourceError):
+        duplicate(client).run(double, 1)
+
+
+def test_stream_that_is_left_early_frees_its_unread_items(worker, client):
+    def read_one():
+        with client.stream(count, 10**9) as items:
+            next(items)
+            wait_until(lambda: items.operation._messages.qsize() > 2)
+            return weakref.ref(items.operation)
+
+    with tracking_resources():
+        operation = read_one()
+        wait_until(lambda: operation() is None)
 
 
 def test_close_during_first_calls(worker):

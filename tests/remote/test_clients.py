@@ -16,13 +16,16 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 import anyio
+import attrs
 import pytest
 import sniffio
 import trio
 
 from barnacle_trio import (
+    Atom,
     ConfigurationError,
     ConversionError,
+    Job,
     JobTimeoutError,
     Overloaded,
     ProcessDown,
@@ -205,7 +208,7 @@ async def test_failed_call_frees_its_argument(client):
     client.serve(*(functions := for_each_method(refuse)))
     gc.disable()
     try:
-        for method in ("run", "stream"):
+        for method in METHODS:
             order = Order("Ann", Decimal(1))
             is_alive = weakref.ref(order)
             with suppress(RemoteError):
@@ -214,6 +217,37 @@ async def test_failed_call_frees_its_argument(client):
             await client.until(lambda: not is_alive())  # noqa: B023
     finally:
         gc.enable()
+
+
+@attrs.frozen
+class Declined(Exception):
+    code: int
+    reason: str | None = None
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        Declined(5),
+        OSError("no route"),
+        FileNotFoundError(2, "missing", "a.txt"),
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
+        ExceptionGroup("several", [ValueError(1)]),
+        RemoteError("error", Atom("badarg"), node="a@h"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_failed_job_raises_an_equal_error_and_keeps_no_cycle(error):
+    def read_error(job):
+        try:
+            return job.result
+        except Exception as raised:
+            return type(raised), str(raised), repr(raised), raised.args, vars(raised)
+
+    with tracking_resources() as resources:
+        seen = read_error(Job(resources.create(), error=error))
+        assert resources.alive == 0
+    assert seen == (type(error), str(error), repr(error), error.args, vars(error))
 
 
 @in_each_client
