@@ -18,6 +18,9 @@ TO_CHANNELS: Final = Atom("Elixir.Phoenix.Channel.Server")
 # `{barnacle_missed, Topics}` tells a Python node that it may have missed broadcasts on a list of
 # topics, or on any topic if `Topics` is nil.
 MISSED: Final = Atom("barnacle_missed")
+# `{barnacle_unsent, [{Topic, Age}]}` tells a Python node that it did not get a broadcast that was
+# made `Age` seconds ago, which is a float. The topic nil stands for any topic.
+UNSENT: Final = Atom("barnacle_unsent")
 
 
 def group_name(name: str, number: int) -> str:

@@ -21,8 +21,8 @@ from barnacle_trio._node.node import Node, runtime_of
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
+from .notices import Notices
 from .protocol import FORWARD, SCOPE
-from .reconnects import Reconnects
 
 logger = logging.getLogger("barnacle_trio.pubsub")
 
@@ -31,6 +31,7 @@ logger = logging.getLogger("barnacle_trio.pubsub")
 class _EarlyBroadcast:
     """A broadcast that waits for the join."""
 
+    topic: str
     message: Encoded
     offered_to: set[Pid] = field(default_factory=set)
     blocked: list[Pid] = field(default_factory=list)  # Their queues were full.
@@ -44,7 +45,7 @@ class Publisher:
       node: the local node.
       name: the name of the pubsub.
       group: the group in which every node has an adapter.
-      reconnects: is told of each topic and adapter that is used.
+      notices: is told of each topic and adapter that is used.
       deliver_local: passes a topic's name, a term and a dispatcher to local subscribers.
       check_open: raises `trio.ClosedResourceError` if the pubsub was closed.
     """
@@ -54,7 +55,7 @@ class Publisher:
         node: Node,
         name: str,
         group: Atom,
-        reconnects: Reconnects,
+        notices: Notices,
         *,
         deliver_local: Callable[[str, Any, Atom], None],
         check_open: Callable[[], None],
@@ -63,7 +64,7 @@ class Publisher:
         self._runtime = runtime_of(node)
         self._name = name
         self._group = group
-        self._reconnects = reconnects
+        self._notices = notices
         self._deliver_local = deliver_local
         self._check_open = check_open
         self._early: dict[_EarlyBroadcast, None] = {}  # Oldest first.
@@ -77,7 +78,7 @@ class Publisher:
             return
 
         await self._node.send((self._group, node_name), (FORWARD, topic, term, dispatcher))
-        self._reconnects.record_topic(topic)
+        self._notices.record_topic(topic)
         await self._runtime.raise_if_leaving()
 
     async def send_to_all(self, topic: str, term: Any, dispatcher: Atom) -> None:
@@ -89,28 +90,29 @@ class Publisher:
             # All subscribers must get the same value, even if the caller changes it meanwhile.
             message = Encoded(bytes(encode_bare(message, limits=self._runtime.settings.limits)))
             self._deliver_local(topic, term, dispatcher)
-            self._reconnects.record_topic(topic)
-            blocked = await self._send_early(_EarlyBroadcast(message))
+            self._notices.record_topic(topic)
+            blocked = await self._send_early(_EarlyBroadcast(topic, message))
         else:
             adapters = await self._find_adapters()
             blocked = [adapter for adapter in adapters if not self._try_send(adapter, message)]
             self._deliver_local(topic, term, dispatcher)
-            self._reconnects.record_topic(topic)
+            self._notices.record_topic(topic)
+            self._notices.record_finished_broadcast(topic)
             if not adapters:
                 await self._report_no_adapters()
 
         if blocked:
             async with trio.open_nursery() as nursery:
                 for adapter in blocked:
-                    nursery.start_soon(self._send, adapter, message)
+                    nursery.start_soon(self._send, adapter, topic, message)
         await self._runtime.raise_if_leaving()
 
     async def _find_adapters(self) -> list[Pid]:
         """Return the adapters of other nodes. This waits up to 1 s for the join and new peers."""
         members = await self._node.group_members(SCOPE, self._group)
         adapters = [member for member in members if member.node.name != self._runtime.name]
-        # A returning adapter must learn of its loss before it gets the next broadcast.
-        self._reconnects.record_adapters(adapters)
+        # A new or returning adapter must learn of its loss before it gets the next broadcast.
+        self._notices.record_adapters(adapters)
         return adapters
 
     @trio.lowlevel.enable_ki_protection  # It acts for other tasks.
@@ -124,8 +126,14 @@ class Publisher:
             if was_joining:
                 await joining.wait()
                 self._catch_up(await self._find_adapters())
+        except BaseException:
+            for adapter in self._notices.get_adapters():
+                if adapter not in broadcast.offered_to or adapter in broadcast.blocked:
+                    self._notices.report_cancelled_broadcast(adapter, broadcast.topic)
+            raise
         finally:
             del self._early[broadcast]
+            self._notices.record_finished_broadcast(broadcast.topic)
 
         if broadcast.error is not None:
             raise broadcast.error
@@ -159,13 +167,16 @@ class Publisher:
             return False
         return True
 
-    async def _send(self, adapter: Pid, message: Any) -> None:
-        await trio.lowlevel.checkpoint()
+    async def _send(self, adapter: Pid, topic: str, message: Any) -> None:
         name = adapter.node.name
-        if name not in self._node.nodes.value | self._node.hidden_nodes.value:
-            return  # The node has disconnected, so its adapter has left the group.
         try:
+            await trio.lowlevel.checkpoint()
+            if name not in self._node.nodes.value | self._node.hidden_nodes.value:
+                return  # The node has disconnected, so its adapter has left the group.
             await self._node.send(adapter, message)
+        except trio.Cancelled:
+            self._notices.report_cancelled_broadcast(adapter, topic)
+            raise
         except ConnectError as error:
             logger.debug("[%s] disconnected before a broadcast could be sent: %s", name, error)
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import Any, Final, Generic, TypeVar, overload
 
 import trio
 
 from barnacle_trio._conversion.api import ConversionError, converter_for, within_limits
-from barnacle_trio._conversion.budget import NO_LIMITS
 from barnacle_trio._errors import ConfigurationError
 from barnacle_trio._formatting import safe_repr
 from barnacle_trio._util.home_thread import HomeThread
 from barnacle_trio._util.logs import LogLimiter
+from barnacle_trio.etf import Limits
 from .channel_events import ChannelEvent
 from .subscription import MissedMessages
 
@@ -22,10 +22,10 @@ logger = logging.getLogger("barnacle_trio.pubsub")
 
 T = TypeVar("T")
 
-# Seconds between two warnings about the skipped messages of one topic.
-SKIP_LOG_INTERVAL: Final = 10.0
+# Seconds between two warnings about the misfits of one topic.
+MISFIT_LOG_INTERVAL: Final = 10.0
 
-_SKIPPED: Final = object()
+_MISFIT: Final = object()  # stands for a message that does not fit the topic's type
 
 
 class Topic(Generic[T]):
@@ -34,7 +34,8 @@ class Topic(Generic[T]):
         PROGRESS = Topic("progress", Progress)
 
     Messages are converted as by `to_term` and `from_term`. Between Python nodes, a pydantic model
-    also keeps which fields were set, and a record fits only a class of the same name.
+    also keeps which fields were set, and a record fits only a class of the same name, in which no
+    field was renamed.
 
     A type checker cannot infer a union from the argument, so annotate such a topic:
 
@@ -63,9 +64,9 @@ class Topic(Generic[T]):
     def __repr__(self) -> str:
         return f"Topic({self.name!r}, {self._type!r})"
 
-    def _dump(self, message: T) -> Any:
+    def _dump(self, message: T, limits: Limits) -> Any:
         converter = converter_for(self._type, for_python=True, names_classes=True)
-        return within_limits(NO_LIMITS, converter.dump, message)
+        return within_limits(limits, converter.dump, message)
 
     def _load(self, term: Any) -> Any:
         return converter_for(self._type, is_strict=True, names_classes=True).load(term)
@@ -74,11 +75,16 @@ class Topic(Generic[T]):
 class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
     """The channel of a subscriber of a `Topic`. Created by `PubSub.subscribe`.
 
-    It skips the messages that do not fit the topic's type.
+    A `MissedMessages` reports the messages that do not fit the topic's type.
     """
 
     # A message is converted as it is read. So all buffers share one term, and a topic with many
     # subscribers does not block the event loop.
+    #
+    # A subscriber may reload all its state for each report, and would fall behind if it got one for
+    # each misfit. So the messages that are in the buffer at a report form a *batch*, whose misfits
+    # share one report at its end. Without that report, a subscriber that applies each message to
+    # its reloaded state could undo the change of a later misfit.
 
     def __init__(
         self,
@@ -90,6 +96,8 @@ class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
         self._topic = topic
         self._on_skip = on_skip
         self._thread = HomeThread()
+        self._left_in_batch = 0
+        self._unreported = 0  # the number of misfits
 
     def __repr__(self) -> str:
         return f"<TopicMessages of {self._topic!r}>"
@@ -102,24 +110,39 @@ class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
           trio.ClosedResourceError: the block of `PubSub.subscribe` has exited.
         """
         self._thread.check()
-        while True:
-            if (message := self._convert(await self._channel.receive())) is not _SKIPPED:
-                return cast("T | MissedMessages", message)
+        while self._left_in_batch or not self._unreported:
+            message: T | MissedMessages = self._convert(await self._channel.receive())
+            if message is not _MISFIT:
+                return message
+
+        await trio.lowlevel.checkpoint()
+        return self._report_misfits()
 
     def receive_nowait(self) -> T | MissedMessages:
         """Like `receive`, but raise `trio.WouldBlock` instead of waiting."""
         self._thread.check()
-        while True:
-            if (message := self._convert(self._channel.receive_nowait())) is not _SKIPPED:
-                return cast("T | MissedMessages", message)
+        while self._left_in_batch or not self._unreported:
+            message: T | MissedMessages = self._convert(self._channel.receive_nowait())
+            if message is not _MISFIT:
+                return message
+
+        return self._report_misfits()
 
     async def aclose(self) -> None:
         """Discard the unread messages, and receive no further ones."""
         self._thread.check()
+        self._unreported = 0
         await self._channel.aclose()
 
+    def _report_misfits(self) -> MissedMessages:
+        count, self._unreported = self._unreported, 0
+        self._left_in_batch = self._channel.statistics().current_buffer_used
+        return MissedMessages(count)
+
     def _convert(self, term: Any) -> Any:
-        """Return the value of a term, or `_SKIPPED`."""
+        """Return the value of a term, or `_MISFIT`."""
+        if self._left_in_batch:
+            self._left_in_batch -= 1
         if type(term) is MissedMessages:
             return term
 
@@ -133,22 +156,23 @@ class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
             except Exception as error:  # As from a user's `__hash__`. Its text may quote a secret.
                 problem = f"the conversion raised {type(error).__name__}"
         self._on_skip(self._topic.name, problem)
-        return _SKIPPED
+        self._unreported += 1
+        return _MISFIT
 
 
-class SkippedMessages:
-    """Counts and logs skipped messages. A noisy topic does not hide another one in the log."""
+class MisfitLog:
+    """Counts and logs the messages that do not fit. A noisy topic does not hide another one."""
 
     def __init__(self, count: Callable[[], None]) -> None:
         self._count = count
-        self._limiter = LogLimiter(SKIP_LOG_INTERVAL)
+        self._limiter = LogLimiter(MISFIT_LOG_INTERVAL)
 
     def record(self, topic: str, problem: str) -> None:
         self._count()
         # An asyncio subscriber may still be reading when Trio, and so its clock, has stopped.
         if passed := self._limiter.record(topic, time.monotonic()):
             logger.warning(
-                "a subscriber of %s skipped a message that does not fit the topic's type: %s%s",
+                "a subscriber of %s missed a message that does not fit the topic's type: %s%s",
                 safe_repr(topic),
                 problem,
                 passed.note,

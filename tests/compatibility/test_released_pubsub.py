@@ -1,4 +1,6 @@
-"""Typed topics and the notice of a reconnect, beside a released node."""
+"""Typed topics and the notices of missed messages, beside a released node."""
+
+from typing import TypedDict
 
 import pydantic
 import pytest
@@ -60,3 +62,56 @@ async def test_released_node_reads_typed_messages_also_after_a_reconnect(run_ver
             await pubsub.broadcast(Topic("there", Progress), Progress(file="app.log"))
             assert await messages.receive() == Progress(file="app.log", offset=1)
             await node.disconnect(name)
+
+
+# It publishes before it has met anyone. Then it sends back each message, or "missed".
+TYPED_ECHO = """
+import sys, typing, trio
+from barnacle_trio import MissedMessages, Topic, open_node, open_pubsub
+
+class Paid(typing.TypedDict, total=False):
+    order: int
+    cents: int
+
+async def main(name, cookie):
+    async with (
+        open_node(name, cookie=cookie) as node,
+        open_pubsub(node, "App") as pubsub,
+        pubsub.subscribe(Topic("there", Paid)) as messages,
+    ):
+        await pubsub.broadcast("back", "early")
+        print("ready", flush=True)
+        async for message in messages:
+            answer = "missed" if isinstance(message, MissedMessages) else message
+            await pubsub.broadcast(Topic("back", Paid | str), answer)
+
+trio.run(main, *sys.argv[1:])
+"""
+
+
+class Paid(TypedDict, total=False):
+    order: int
+    cents: int
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_first_meeting_and_changed_fields_beside_a_released_node(run_version, release):
+    name, there = unique("echo"), Topic("there", Paid)
+    renamed = TypedDict("Paid", {"order": int, "amount": int}, total=False)  # noqa: UP013
+    async with (
+        open_node(unique("today"), cookie=COOKIE) as node,
+        open_pubsub(node, "App") as pubsub,
+        pubsub.subscribe(Topic("back", Paid)) as messages,
+        pubsub.subscribe(Topic("back", renamed)) as renamed_messages,
+    ):
+        await pubsub.broadcast(there, {"order": 0})  # The released node has not started yet.
+        async with run_version(release, TYPED_ECHO, name, COOKIE) as echo:
+            await echo.line("ready")
+            await node.connect(name)
+            await node.wait_for_members("Elixir.Phoenix.PubSub", Atom("Elixir.App.Adapter"), 2)
+
+            await pubsub.broadcast(there, {"order": 1})
+            assert await messages.receive() == await renamed_messages.receive() == {"order": 1}
+            await pubsub.broadcast(there, {"order": 2, "cents": 500})
+            assert await messages.receive() == {"order": 2, "cents": 500}
+            assert await renamed_messages.receive() == MissedMessages(1)

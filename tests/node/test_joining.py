@@ -13,6 +13,7 @@ from barnacle_trio import (
     DiscoveryError,
     EncodeError,
     GlobalName,
+    MissedMessages,
     ProcessDown,
     RemoteError,
     aio,
@@ -203,7 +204,7 @@ async def test_waiting_broadcasts_fail_alone(autojump_clock, old, new):
         for task in cancelled, invalid, *[partial(pubsub.broadcast, "t", 1)] * 50:
             nursery.start_soon(task)
         await trio.sleep(5)
-        assert unread(messages) == [1] * 50
+        assert unread(messages) == [MissedMessages(0), *[1] * 50]  # One was cancelled.
 
 
 async def test_singleton_beside_a_starting_barnacle_stands_by(autojump_clock, old, new, nursery):

@@ -1,4 +1,4 @@
-"""A broadcast arrives, or somebody is told: during the join, at a drain, and after a reconnect."""
+"""A broadcast arrives, or somebody is told: during the join, at a drain, and when nodes meet."""
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, MissedMessages, Topic, aio, open_barnacle, open_pubsub
+from barnacle_trio._pubsub.notices import MAX_REPORTED_TOPICS
 from barnacle_trio._pubsub.protocol import SCOPE
-from barnacle_trio._pubsub.reconnects import MAX_REPORTED_TOPICS
 from barnacle_trio._transport import PeerDown
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
@@ -79,7 +79,8 @@ async def test_timeout_loses_nothing_for_known_subscribers(autojump_clock, start
         for number in 1, 2, 3:
             with trio.move_on_after(2):
                 await pubsub.broadcast("t", number)
-        assert await rest(messages) == await rest(own) == [1, 2, 3]
+        assert await rest(own) == [1, 2, 3]
+        assert await rest(messages) == [MISSED, 1, 2, 3]  # It did not get the first one.
 
 
 async def test_early_and_late_peers_get_each_message_once_in_order(autojump_clock, start):
@@ -123,6 +124,28 @@ async def test_broadcast_and_multicall_of_visible_node_wait(autojump_clock, star
 
 async def _absolute(number):
     return abs(number)
+
+
+async def test_script_whose_broadcast_waits_causes_no_notice(autojump_clock, network, start):
+    _, _, messages = await start(B)
+    for number in range(3):
+        async with (
+            network.open_node(A) as node,
+            open_pubsub(node, "App") as pubsub,
+            open_barnacle(after(2, B), node),
+        ):
+            await pubsub.broadcast("t", number)
+    assert await rest(messages) == [0, 1, 2]
+
+
+async def test_broadcast_cancelled_before_the_meeting_is_reported(autojump_clock, start):
+    new, pubsub, _ = await start(A)
+    _, _, messages = await start(B)
+    async with open_barnacle(after(5, B), new):
+        with trio.move_on_after(2):
+            await pubsub.broadcast("t", 1)
+        await pubsub.broadcast("t", 2)
+    assert await rest(messages) == [MISSED, 2]
 
 
 # -- The drain -------------------------------------------------------------------------------------
@@ -231,6 +254,54 @@ async def test_publisher_that_is_cancelled_after_the_drain_ends_cleanly():
         assert task.cancelled()
 
 
+# -- First meetings --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+async def test_only_subscribers_older_than_an_unsent_broadcast_are_notified(
+    autojump_clock, start, hidden
+):
+    node, pubsub, _ = await start(A, hidden=hidden)
+    await pubsub.broadcast("old", 1)
+    await trio.sleep(1)
+    _, remote, early = await start(B)
+    async with remote.subscribe("old") as old, remote.subscribe("direct") as direct:
+        await pubsub.broadcast("t", 1)
+        await pubsub.direct_broadcast(A, "direct", 1)
+        await trio.sleep(1)
+        async with remote.subscribe("t") as late:
+            await node.connect(B)
+            await pubsub.broadcast("t", 2)
+            assert await rest(early) == [MISSED, 2]
+            assert await rest(late) == [2]
+            assert await rest(old) == await rest(direct) == []
+
+
+async def test_publisher_of_many_topics_spares_a_fresh_replica(autojump_clock, start):
+    node, pubsub, _ = await start(A)
+    _, _, early = await start(B)
+    await pubsub.broadcast("t", 1)
+    await trio.sleep(1)
+    _, _, fresh = await start(C)
+    for number in range(MAX_REPORTED_TOPICS):
+        await pubsub.broadcast(f"room:{number}", 1)
+    await node.connect(B)
+    await node.connect(C)
+    assert await rest(early) == [MISSED]
+    assert await rest(fresh) == []
+
+
+async def test_notices_of_several_publishers_are_merged(autojump_clock, start):
+    replica, _, messages = await start(A)
+    for name in B, C:
+        _, pubsub, _ = await start(name)
+        await pubsub.broadcast("t", 1)
+    await replica.connect(B)
+    await replica.connect(C)
+    await trio.sleep(1)
+    assert await rest(messages) == [MISSED]
+
+
 # -- Reconnects ------------------------------------------------------------------------------------
 
 
@@ -286,6 +357,7 @@ async def test_publisher_of_many_topics_notifies_all(autojump_clock, network, st
 async def test_new_and_restarted_nodes_get_no_notice(autojump_clock, network, start):
     node, pubsub, _ = await start(A)
     await pubsub.broadcast("t", 1)
+    await trio.sleep(0.001)
     for _ in range(2):
         async with AsyncExitStack() as stack:
             peer = await stack.enter_async_context(network.open_node(B))
@@ -302,7 +374,7 @@ async def test_return_that_the_group_merges_is_noticed(autojump_clock, start):
     await node.connect(B)
     await pubsub.broadcast("t", 1)
     # The group reports no change if the adapter is back before the watching task has run.
-    pubsub._reconnects._on_peer_change(PeerDown(node=B, reason="closed"))
+    pubsub._notices._on_peer_change(PeerDown(node=B, reason="closed"))
     assert await rest(messages) == [1, MISSED]
 
 
@@ -310,6 +382,8 @@ async def test_malformed_notices_are_ignored(autojump_clock, start):
     node, _, messages = await start(A)
     for topics in 7, [7, [], b"\xff", b"t", b"t"]:
         await node.send((ADAPTER, A), (Atom("barnacle_missed"), topics))
+    for ages in 7, [7, (), (b"t",), (b"t", None), ([], 0.0), (b"t", 1e300)]:
+        await node.send((ADAPTER, A), (Atom("barnacle_unsent"), ages))
     assert await rest(messages) == [MISSED]
 
 
@@ -322,9 +396,11 @@ async def test_notice_on_asyncio_with_sockets():
         aio.open_pubsub(b, "App") as pubsub,
         pubsub.subscribe(Topic("t", int)) as messages,
     ):
+        await publisher.broadcast("t", 0)
         await a.connect(b.name)
         await a.wait_for_members(SCOPE, ADAPTER, 2)
         await publisher.broadcast("t", 1)
+        assert await anext(messages) == MISSED
         assert await anext(messages) == 1
 
         await a.disconnect(b.name)

@@ -73,7 +73,8 @@ serve() ->
             pubsub_seen ! {seen, {Topic, event, Payload}};
         {forward_to_local, _, _, Dispatcher} ->
             exit({undef, Dispatcher});
-        _ -> ok
+        Other ->  % Phoenix ignores it, but no test expects it.
+            pubsub_seen ! {seen, Other}
     end,
     serve().
 
@@ -271,7 +272,40 @@ async def test_typed_topic_both_ways(phoenix):
             "#{'__struct__' => 'Elixir.My.Progress', file => <<\"a\">>, offset => 3, extra => 1}",
         ):
             await phoenix.broadcast("t", term)
-        assert {message.offset for message in await receive_many(messages, 3)} == {1, 2, 3}
+        missed, *received = await receive_many(messages, 4)
+        assert missed == MissedMessages(1)
+        assert {message.offset for message in received} == {1, 2, 3}
+
+
+async def test_oversized_message_of_a_beam_node_is_missed_on_its_topic(erlang):
+    async with (
+        open_node(unique("py"), cookie=COOKIE, max_message=100_000) as node,
+        open_beam(erlang, unique("phoenix")) as beam,
+        open_pubsub(node, NAME) as pubsub,
+        pubsub.subscribe("t") as messages,
+        pubsub.subscribe("other") as other,
+    ):
+        phoenix = Phoenix(node, beam, pubsub, 1)
+        await start_adapter(beam, 1)
+        await node.connect(beam.name)
+        await phoenix.wait_for_join()
+        for term in 'binary:copy(<<"x">>, 1000000)', "lists:seq(1, 100000)":
+            await phoenix.broadcast("t", term)
+            assert await messages.receive() == MissedMessages(1)
+        await phoenix.broadcast("other", "1")
+        assert await other.receive() == 1
+
+
+async def test_first_meeting_with_a_beam_node_causes_no_notice(phoenix):
+    async with phoenix.pubsub.subscribe("t") as messages:
+        await phoenix.pubsub.broadcast("t", 1)
+        await phoenix.node.connect(phoenix.name)
+        await phoenix.wait_for_adapter()
+        await phoenix.wait_for_join()
+        await phoenix.pubsub.broadcast("t", 2)
+        await phoenix.expect_message('{<<"t">>,2}')
+        await phoenix.broadcast("t", "3")
+        assert await receive_many(messages, 3) == [1, 2, 3]
 
 
 @with_phoenix((False, 1), (True, 1))
