@@ -35,7 +35,8 @@ def with_class_name(record: Conversion) -> Conversion:
     name = record.name.partition("[")[0].encode()
     dump_fields, load_fields = record.dump, record.load
     fields = {decoded_atom(field): field for field in record.fields}
-    field_count = len(fields)
+    # The size of a map that has all fields. With extra items, the size does not show that.
+    full_size = len(fields) if record.extra_items is None else None
     look_up_all_fields = itemgetter(PYTHON, *fields)  # This is faster than a comparison of sets.
     field_names = ",".join(record.fields).encode()
     name_and_fields = [name, field_names]
@@ -45,12 +46,12 @@ def with_class_name(record: Conversion) -> Conversion:
     def dump(value: Any) -> Any:
         term = dump_fields(value)
         if UNSET not in term:
-            term[PYTHON] = name if len(term) == field_count else name_and_fields
+            term[PYTHON] = name if len(term) == full_size else name_and_fields
             return term
 
         flags = term.pop(UNSET)
         label = [name, *compress(term, flags)]
-        term[PYTHON] = label if len(term) == field_count else [*label, field_names]
+        term[PYTHON] = label if len(term) == full_size else [*label, field_names]
         return term
 
     def load(term: Any) -> Any:
@@ -80,7 +81,7 @@ def with_class_name(record: Conversion) -> Conversion:
         added = [
             key for key in term if type(key) is Atom and key is not PYTHON and key not in fields
         ]
-        if removed and added:
+        if removed and added and record.extra_items is None:  # An extra item keeps its value.
             raise ConversionError(
                 f"the sender's {record.name} has the field {shorten(added[0].name)} instead of "
                 f"{removed[0]!r}: add and remove fields in separate deployments"

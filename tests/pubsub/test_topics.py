@@ -9,6 +9,7 @@ from typing import Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
 import pydantic
 import pytest
 import trio
+import typing_extensions
 
 from barnacle_trio import (
     Atom,
@@ -215,6 +216,16 @@ async def test_added_field_is_no_renaming_if_another_is_unset(autojump_clock, pu
     old, new = make("order", "cents"), make("order", "cents", "tip")
     assert await transfer(pubsubs, new(order=7, tip=1), new, old) == [old(order=7)]
     assert await transfer(pubsubs, old(order=7), old, new) == [new(order=7)]
+
+
+async def test_extra_items_are_no_renaming(autojump_clock, pubsubs):
+    def make_open(*names):
+        fields = dict.fromkeys(names, int)
+        return typing_extensions.TypedDict("Paid", fields, total=False, extra_items=int)
+
+    sent_as, paid = make_open("cents", "tip"), {"tip": 1, "fee": 2}
+    assert await transfer(pubsubs, paid, sent_as, make_typed_dict("cents")) == [{}]
+    assert await transfer(pubsubs, paid, sent_as, make_open("order")) == [paid]
 
 
 @pytest.mark.parametrize(
