@@ -40,6 +40,11 @@ async def read_stream(node):
         return await anext(items)
 
 
+async def read_stream_with_retries(node):
+    async with node.stream(measure_in_stream.options(retries=5), LARGE) as items:
+        return await anext(items)
+
+
 async def run_job(node):
     return await node.run_job("measure_job", LARGE)
 
@@ -69,7 +74,7 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(autojump_clock, network, nursery, monkeypatch):
+async def cluster(network, nursery, monkeypatch):
     cluster = Cluster(network)
     monkeypatch.setattr(protocol, "decode_payload", cluster.decode)
     for name in WORKERS:
@@ -85,8 +90,12 @@ async def caller(cluster, network):
         yield node
 
 
-@pytest.mark.parametrize("submit", [call, call_with_retries, read_stream, run_job])
-async def test_oversized_argument_ends_only_one_worker(cluster, caller, submit, caplog):
+@pytest.mark.parametrize(
+    "submit", [call, call_with_retries, read_stream, read_stream_with_retries, run_job]
+)
+async def test_oversized_argument_ends_only_one_worker(
+    autojump_clock, cluster, caller, submit, caplog
+):
     cluster.failures = 100
     with pytest.raises(ProcessDown, match="has too little memory for the request"):
         await submit(caller)
@@ -98,7 +107,9 @@ async def test_oversized_argument_ends_only_one_worker(cluster, caller, submit, 
 
 
 @pytest.mark.parametrize("submit", [call, read_stream, run_job])
-async def test_argument_moves_from_a_leaking_worker_to_a_healthy_one(cluster, caller, submit):
+async def test_argument_moves_from_a_leaking_worker_to_a_healthy_one(
+    autojump_clock, cluster, caller, submit
+):
     cluster.failures = 1
     assert await submit(caller) == len(LARGE)
 
@@ -106,7 +117,7 @@ async def test_argument_moves_from_a_leaking_worker_to_a_healthy_one(cluster, ca
     assert len(cluster.ended) == 1
 
 
-async def test_other_calls_need_only_one_retry(cluster, caller):
+async def test_other_calls_need_only_one_retry(autojump_clock, cluster, caller):
     """They may be running on the worker that ends."""
     cluster.failures = 100
     sizes = []
