@@ -18,8 +18,12 @@ def bindings_of(annotation: Any) -> dict[Any, Any]:
     Raises:
       ConfigurationError: the number of arguments is wrong. Python does not check that for an alias.
     """
+    return _bind(annotation, get_args(annotation))
+
+
+def _bind(annotation: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
     generic = get_origin(annotation) or annotation
-    parameters, arguments = _parameters_of(generic), get_args(annotation)
+    parameters = _parameters_of(generic)
     if not parameters:
         return {}
     given = _pair_up(parameters, arguments) if generic is not annotation else {}
@@ -49,7 +53,7 @@ def _parameters_of(generic: Any) -> tuple[Any, ...]:
     if model := _model_metadata(generic):
         return tuple(model["parameters"])
     # An alias lists `Ts` as `*Ts`.
-    return tuple(_variadic_in(p) or p for p in getattr(generic, "__parameters__", ()))
+    return tuple(_unpacked(p) or p for p in getattr(generic, "__parameters__", ()))
 
 
 def _pair_up(parameters: tuple[Any, ...], arguments: tuple[Any, ...]) -> dict[Any, Any]:
@@ -89,10 +93,11 @@ def bindings_of_bases(annotation: Any) -> dict[type, dict[Any, Any]]:
 def _bind_bases(cls: type, bindings: dict[Any, Any]) -> dict[type, dict[Any, Any]]:
     found: dict[type, dict[Any, Any]] = {}
     for base in reversed(bases_of(cls)):
-        inherited = bindings | {
-            parameter: _substitute_argument(parameter, argument, cls, bindings)
-            for parameter, argument in bindings_of(base).items()
-        }
+        arguments = get_args(base)
+        if arguments:  # They may be quoted, as in `class Tree(Node["Tree"])`.
+            evaluate = namespace_of(cls).evaluate_or_defer
+            arguments = _substitute_all(map(evaluate, arguments), bindings)
+        inherited = bindings | _bind(base, arguments)
         for ancestor, theirs in _bind_bases(get_origin(base) or base, inherited).items():
             found[ancestor] = found.get(ancestor, {}) | theirs
     return found | {cls: bindings}
@@ -102,13 +107,6 @@ def bases_of(cls: type) -> list[Any]:
     """Return the bases of a class as they are written, such as ``Base[int]``."""
     bases = vars(cls).get("__orig_bases__", cls.__bases__)
     return [base for base in bases if isinstance(get_origin(base) or base, type)]
-
-
-def _substitute_argument(parameter: Any, argument: Any, cls: type, bindings: Bindings) -> Any:
-    evaluate = namespace_of(cls).evaluate_or_defer  # As in `class Tree(Node["Tree"])`.
-    if isinstance(parameter, TypeVarTuple):
-        return _substitute_all(map(evaluate, argument), bindings)
-    return substitute(evaluate(argument), bindings)
 
 
 def substitute(annotation: Any, bindings: Bindings) -> Any:
@@ -129,19 +127,21 @@ def _substitute_all(arguments: Iterable[Any], bindings: Bindings) -> tuple[Any, 
     """Like `substitute`, for a list of arguments, in which ``*Ts`` stands for any number."""
     result: list[Any] = []
     for argument in arguments:
-        if (variadic := _variadic_in(argument)) in bindings:
-            result += bindings[variadic]
-        elif getattr(argument, "__unpacked__", False) and ... not in get_args(argument):
-            result += _substitute_all(get_args(argument), bindings)  # `*tuple[int, str]`
+        unpacked = _unpacked(argument)
+        if isinstance(unpacked, TypeVarTuple) and unpacked in bindings:
+            result += bindings[unpacked]
+        elif get_origin(unpacked) is tuple and ... not in get_args(unpacked):
+            result += _substitute_all(get_args(unpacked), bindings)
         else:
             result.append(substitute(argument, bindings))
     return tuple(result)
 
 
-def _variadic_in(argument: Any) -> TypeVarTuple | None:
-    """Return ``Ts`` for ``*Ts``."""
-    inner = get_args(argument)[0] if get_origin(argument) is Unpack else None
-    return inner if isinstance(inner, TypeVarTuple) else None
+def _unpacked(argument: Any) -> Any:
+    """Return ``Ts`` for ``*Ts``, the tuple for ``*tuple[int, str]``, and otherwise None."""
+    if get_origin(argument) is Unpack:
+        return get_args(argument)[0]
+    return argument if getattr(argument, "__unpacked__", False) else None
 
 
 def has_type_variables(annotation: Any) -> bool:
@@ -160,12 +160,10 @@ def _model_metadata(annotation: Any) -> Mapping[str, Any] | None:
 
 def _substitute_in_model(cls: Any, model: Mapping[str, Any], bindings: Bindings) -> Any:
     # For the very `T` with which `Page` is declared, pydantic's `Page[T]` is `Page` itself.
-    generic, old = model["origin"] or cls, model["args"] or model["parameters"]
-    arguments = _substitute_all(old, bindings)
-    if arguments == old:
+    if bindings.keys().isdisjoint(model["parameters"]):
         return cls
     try:
-        return generic[arguments]
+        return cls[tuple(bindings.get(parameter, parameter) for parameter in model["parameters"])]
     except Exception as error:
         raise ConfigurationError(
             f"pydantic does not accept the type arguments of {cls.__name__}: {error}"

@@ -20,7 +20,6 @@ from typing import (
     get_origin,
 )
 
-from barnacle_trio._errors import ConfigurationError
 from .evaluation import (
     Deferred,
     alias_value,
@@ -133,7 +132,7 @@ def _peel(annotation: Any, metadata: _Metadata) -> tuple[Any, _Metadata]:
     elif isinstance(annotation, TypeVar):
         inner = _meaning_of_unbound(annotation)
     elif isinstance(annotation, Deferred):
-        inner = _evaluate_deferred(annotation)
+        inner = annotation.evaluate()
     elif is_type_alias(origin):
         inner = _value_of(annotation)
     elif origin is Literal:
@@ -151,17 +150,9 @@ def _meaning_of_unbound(variable: TypeVar) -> Any:
     bound = bound_of(variable)
     if bound not in (None, object, Any):
         return bound
-    return default_of(variable) if has_default(variable) else Any
-
-
-def _evaluate_deferred(deferred: Deferred) -> Any:
-    annotation = deferred.evaluate()
-    if has_type_variables(annotation):  # In `Tree[int]`, Python has not replaced the `T` in quotes.
-        raise ConfigurationError(
-            f"the quoted {deferred!r} in a recursive alias cannot get its type arguments: define "
-            "the alias with a `type` statement"
-        )
-    return annotation
+    default = default_of(variable) if has_default(variable) else Any
+    # In `def get[D = None](key: str, fallback: D = None)`, None only stands for an omitted value.
+    return Any if default is NoneType else default
 
 
 def _value_of(alias: Any) -> Any:
@@ -226,16 +217,21 @@ def field_hints(annotation: Any) -> dict[str, Any]:
     For ``Box[int]``, a field that is declared as ``item: T`` has the annotation ``int``.
     """
     cls, bindings = class_of(annotation), bindings_of_bases(annotation)
+    hints = {base: _attrs_types(base) | own_hints(base) for base in {*bindings, *cls.__mro__}}
     if is_typed_dict(cls):
         declarers = _declarers_of_keys(cls)
     else:
-        declarers = {name: base for base in reversed(cls.__mro__) for name in own_annotations(base)}
-
-    hints = {base: own_hints(base) for base in set(declarers.values())}
+        declarers = {name: base for base in reversed(cls.__mro__) for name in hints[base]}
     return {
         name: substitute(hints[base][name], bindings.get(base, {}))
         for name, base in declarers.items()
     }
+
+
+def _attrs_types(cls: type) -> dict[str, Any]:
+    """Return the types that a class declares with ``attrs.field(type=...)``."""
+    fields = vars(cls).get("__attrs_attrs__", ())
+    return {field.name: field.type for field in fields if field.type and not field.inherited}
 
 
 def _declarers_of_keys(cls: type) -> dict[str, type]:
@@ -269,10 +265,26 @@ def constructor_hints(annotation: Any) -> dict[str, Any]:
 
 
 def model_hints(model: Any) -> dict[str, Any]:
-    """Like `field_hints`, for a pydantic model, which has substituted all but the defaults."""
-    bindings = bindings_of(model)
-    fields = model.model_fields
-    return {name: substitute(field.annotation, bindings) for name, field in fields.items()}
+    """Like `field_hints`, for a pydantic model."""
+    metadata = model.__pydantic_generic_metadata__
+    hints = {name: field.annotation for name, field in model.model_fields.items()}
+    if metadata["origin"] is None:  # It has no type arguments, but may have defaults.
+        return {name: substitute(hint, bindings_of(model)) for name, hint in hints.items()}
+
+    # Pydantic has substituted the arguments, except where the model refers to itself.
+    generic = metadata["origin"]
+    bindings = dict(
+        zip(generic.__pydantic_generic_metadata__["parameters"], metadata["args"], strict=False)
+    )
+    for name, hint in hints.items():
+        if _has_placeholder(hint):
+            hints[name] = substitute(generic.model_fields[name].annotation, bindings)
+    return hints
+
+
+def _has_placeholder(hint: Any) -> bool:
+    is_placeholder = type(hint).__name__ == "PydanticRecursiveRef"
+    return is_placeholder or any(map(_has_placeholder, get_args(hint)))
 
 
 def without_metadata(annotation: Any) -> Any:

@@ -11,7 +11,7 @@ import builtins
 import inspect
 import operator
 import types
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Mapping, Set
 from types import CellType, FunctionType, ModuleType
 from typing import Any, NewType, TypeVar
 
@@ -50,20 +50,20 @@ def _is_type(value: Any) -> bool:
     return cls.__module__ in ("types", "typing")  # Such as `list[int]` and `Optional`.
 
 
-def with_visible_attributes(evaluate: Any) -> Any:
+def with_visible_attributes(evaluate: Any, cls: type | None = None) -> Any:
     """Return a copy of a deferred evaluation that sees only the `visible_attributes` of its class.
 
     ``evaluate`` is an ``__annotate__`` function, or one such as an alias's ``evaluate_value``. If
-    no attribute hides a name that it uses, it is returned itself.
+    it needs no change, it is returned itself.
+
+    Pass the class if it is known. ``slots=True`` replaces a class with a copy, and the garbage
+    collector then empties the original, which is the one that ``evaluate`` refers to.
     """
     if not inspect.isfunction(evaluate) or evaluate.__closure__ is None:
         return evaluate
 
     cells = zip(evaluate.__code__.co_freevars, evaluate.__closure__, strict=True)
-    names = evaluate.__code__.co_names
-    closure = tuple(
-        _visible_cell(variable, cell, names, evaluate.__globals__) for variable, cell in cells
-    )
+    closure = tuple(_visible_cell(evaluate, variable, cell, cls) for variable, cell in cells)
     if all(map(operator.is_, closure, evaluate.__closure__, strict=True)):
         return evaluate
     return FunctionType(
@@ -71,21 +71,23 @@ def with_visible_attributes(evaluate: Any) -> Any:
     )
 
 
-def _visible_cell(
-    variable: str, cell: CellType, names: Iterable[str], global_names: Mapping[str, Any]
-) -> CellType:
-    """Return the cell of a free variable, or a replacement if it hides one of ``names``."""
+def _visible_cell(evaluate: Any, variable: str, cell: CellType, cls: type | None) -> CellType:
+    """Return the cell of one free variable of ``evaluate``, or its replacement."""
     try:
         content = cell.cell_contents
     except ValueError:  # The variable has no value yet.
         return cell
 
     if variable == _CLASS_SCOPE:
-        used = {name: content[name] for name in names if name in content}
-        visible = visible_attributes(used, global_names)
-        return cell if len(visible) == len(used) else CellType(visible)
+        attributes = content if cls is None else vars(cls)
+        used = attributes.keys() & evaluate.__code__.co_names
+        visible = visible_attributes(
+            {name: attributes[name] for name in used}, evaluate.__globals__
+        )
+        is_unchanged = visible.keys() == used == content.keys() & evaluate.__code__.co_names
+        return cell if is_unchanged else CellType(visible)
     if type(content) is FunctionType and content.__name__ == "__annotate__":
-        inner = with_visible_attributes(content)  # `NamedTuple` wraps that of the class body.
+        inner = with_visible_attributes(content, cls)  # `NamedTuple` wraps that of the class body.
         return cell if inner is content else CellType(inner)
     return cell
 
