@@ -39,6 +39,20 @@ async def test_async_subscriber_is_refused(autojump_clock):
     assert [type(receive.receive_nowait()) for _ in range(2)] == [PeerUp, PeerDown]
 
 
+async def test_subscriber_that_returns_a_coroutine_is_reported(caplog):
+    async with open_memory_nodes(A, B) as (a, _):
+        unsubscribe = a.subscribe(lambda change: handle(change))
+        await a.connect(B)
+        unsubscribe()
+    assert "returned a coroutine, which subscribe() never awaits: pass `send_nowait`" in caplog.text
+
+    transport = FakeTransport()
+    transport.come_back(B)
+    transport.subscribe(lambda change: handle(change))
+    with pytest.raises(ConfigurationError, match="returned a coroutine"):
+        await transport.connect(B)
+
+
 @in_loop
 async def test_subscribers_on_asyncio():
     direct, through_task = asyncio.Queue(), asyncio.Queue()
