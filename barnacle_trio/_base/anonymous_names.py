@@ -8,9 +8,9 @@ from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
-from barnacle_trio._names import NodeName, random_basename
-from barnacle_trio._platform.sockets import UNIX_FAMILY
-from .sockets import close_on_fork
+from barnacle_trio._base.platform.sockets import UNIX_FAMILY
+from .names import NodeName, random_basename
+from .net.sockets import close_on_fork
 
 ANONYMOUS_PREFIX = "ANONYMOUS"
 COMMAND_PREFIX = "barnacle_"  # of the names of the temporary nodes that commands open

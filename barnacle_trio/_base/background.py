@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, contextmanager
 
 import trio
 
-from barnacle_trio._errors import leaf_exceptions
+from .errors import leaf_exceptions
 from .user_code import log_cleanup_error
 from .workarounds.interrupts import find_interrupt
 from .workarounds.spawning import is_importing_main

@@ -11,8 +11,8 @@ from numbers import Number
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
-from barnacle_trio._errors import ConfigurationError, printable
-from barnacle_trio._formatting import safe_repr
+from .errors import ConfigurationError, printable
+from .formatting import safe_repr
 
 # A class of records has at least one of these attributes.
 _RECORD_ATTRIBUTES = (

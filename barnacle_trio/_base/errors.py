@@ -7,8 +7,8 @@ from collections.abc import Hashable, Iterable, Iterator
 from contextlib import suppress
 from inspect import ismemberdescriptor
 
-from ._formatting import hide_url_secrets, join_first, one_line
-from ._names import NodeName
+from .formatting import hide_url_secrets, join_first, one_line
+from .names import NodeName
 
 _UNSET = object()
 

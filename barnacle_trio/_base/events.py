@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
-from ._dataclasses import pickle_by_name
-from ._errors import DiscoveryError
-from ._formatting import repr_without_url_secrets
-from ._names import NodeName
+from .dataclasses import pickle_by_name
+from .errors import DiscoveryError
+from .formatting import repr_without_url_secrets
+from .names import NodeName
 
 DownReason: TypeAlias = Literal["lost", "silent", "left", "closed_by_us", "pruned", "replaced"]
 """Why a node is down.

@@ -8,11 +8,10 @@ from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
 from functools import lru_cache
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import PRINTABLE, Match, NodeName
-from barnacle_trio._util.callables import redacted_repr
-from .callables import as_bool, check_predicate, function_name
+from .callables import as_bool, check_predicate, function_name, redacted_repr
+from .errors import ConfigurationError
+from .formatting import shorten
+from .names import PRINTABLE, Match, NodeName
 
 logger = logging.getLogger("barnacle_trio.strategies")
 

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from secrets import choice, randbelow
 from typing import Any, Self, TypeAlias
 
-from ._formatting import cut_at_password, shorten
+from .formatting import cut_at_password, shorten
 
 # Erlang limits a node name to 255 bytes, and refuses non-ASCII names with the status `nok`.
 MAX_NAME_BYTES = 255

@@ -1,4 +1,4 @@
-"""The context variables that travel with remote calls. `_remote.propagation` sends their values.
+"""The context variables that travel with remote calls; `_calls.remote.propagation` sends them.
 
 A call can start before its variable is registered, because a lazy import, or an import inside a
 function, runs during the call. Its value then waits in the call's context until the registration.
@@ -13,8 +13,8 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
-from barnacle_trio._errors import ConfigurationError
 from .context_reads import ReadHook
+from .errors import ConfigurationError
 from .import_hook import AfterImport
 
 # Several may have one name, as after a module was reloaded. They then count as one variable.

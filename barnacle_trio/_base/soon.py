@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import trio
 
-from .host_loop import host_loop
+from .net.host_loop import host_loop
 
 
 class Soon:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeAlias
 
-from barnacle_trio._platform.processes import (
+from barnacle_trio._base.platform.processes import (
     STOP_SIGNALS,
     set_signal_handlers,
     set_signal_handlers_after_fork,

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import printable
+from .errors import printable
 
 logger = logging.getLogger("barnacle_trio.barnacle")
 

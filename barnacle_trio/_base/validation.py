@@ -13,8 +13,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from numbers import Integral, Real
 from typing import Any, TypeGuard
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr
+from .errors import ConfigurationError
+from .formatting import safe_repr
 
 _MAX_PORT = 65535
 

@@ -6,8 +6,8 @@ from enum import Enum, Flag
 from types import NoneType
 from typing import Any, get_args
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import cut_middle
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import cut_middle
 from barnacle_trio.etf import Atom
 from .base import Conversion, Resolver, Shape, decoded_atom, shape_of
 from .errors import mismatch

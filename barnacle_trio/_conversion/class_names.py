@@ -18,7 +18,7 @@ from itertools import compress
 from operator import itemgetter
 from typing import Any
 
-from barnacle_trio._formatting import shorten
+from barnacle_trio._base.formatting import shorten
 from barnacle_trio.etf import Atom, Map
 from .base import Conversion, decoded_atom
 from .errors import ConversionError, quote

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._base.errors import ConfigurationError
 from .hints import class_of, is_typed_dict, name_of
 from .pydantic_classes import is_pydantic_dataclass
 

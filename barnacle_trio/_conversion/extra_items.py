@@ -10,7 +10,7 @@ import dataclasses
 import sys
 from typing import Any, Never, NoReturn
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._base.errors import ConfigurationError
 from .base import MISSING, STRUCT, Conversion, Resolver, decoded_atom, is_map, shape_of
 from .containers import dump_dict, load_dict
 from .evaluation import namespace_of

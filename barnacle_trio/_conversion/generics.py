@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias, TypeVar, TypeVarTuple, Unpack, get_args, get_origin
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._base.errors import ConfigurationError
 from .evaluation import arguments_of, default_of, has_default, namespace_of, with_arguments
 
 # The argument of each type parameter. That of a `TypeVarTuple` is a tuple.

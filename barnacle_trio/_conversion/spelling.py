@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Iterable
 from typing import Any
 
-from barnacle_trio._formatting import shorten
+from barnacle_trio._base.formatting import shorten
 from barnacle_trio.etf import Atom
 from .base import STRUCT
 from .errors import ConversionError

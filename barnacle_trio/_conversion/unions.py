@@ -8,8 +8,8 @@ from itertools import combinations, product
 from types import NoneType
 from typing import Any, Literal, get_args, get_origin
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import cut_middle
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import cut_middle
 from barnacle_trio.etf import Atom
 from .base import MISSING, STRUCT, Conversion, Resolver, Shape, decoded_atom, is_map, shape_of
 from .errors import ConversionError, mismatch, quote

@@ -10,11 +10,11 @@ from typing import Any
 
 import trio
 
-from ._formatting import safe_repr
-from ._names import NodeName
-from ._restarts import RestartTracker, catch_crash
-from ._strategy import EXPECTED_ERRORS, ServedStrategy
-from ._util.logs import CrashLimiter
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import CrashLimiter
+from barnacle_trio._base.names import NodeName
+from .strategy import EXPECTED_ERRORS, ServedStrategy
+from .supervision.restarts import RestartTracker, catch_crash
 
 logger = logging.getLogger("barnacle_trio.strategies")
 

@@ -13,7 +13,14 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from ._errors import (
+from barnacle_trio._base.callables import (
+    function_name,
+    has_generated_repr,
+    is_async,
+    is_record_instance,
+    signature_of,
+)
+from barnacle_trio._base.errors import (
     ConfigurationError,
     ConnectError,
     DiscoveryError,
@@ -24,20 +31,13 @@ from ._errors import (
     remembered_names,
     substitute_message,
 )
-from ._formatting import cut_at_password, one_line, safe_repr, shorten
-from ._names import NodeName
-from ._transport import Transport
-from ._util.callables import (
-    function_name,
-    has_generated_repr,
-    is_async,
-    is_record_instance,
-    signature_of,
-)
-from ._util.user_code import log_cleanup_errors
-from ._util.workarounds.asyncio_advice import add_asyncio_advice, is_in_asyncio_loop
-from ._util.workarounds.mock_clock import follow_real_time
-from ._util.workarounds.thread_advice import is_no_loop_error, needs_async_def
+from barnacle_trio._base.formatting import cut_at_password, one_line, safe_repr, shorten
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.user_code import log_cleanup_errors
+from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice, is_in_asyncio_loop
+from barnacle_trio._base.workarounds.mock_clock import follow_real_time
+from barnacle_trio._base.workarounds.thread_advice import is_no_loop_error, needs_async_def
+from .transport import Transport
 
 MAX_NAMES = 100_000  # A longer result is truncated, and counts as partial.
 

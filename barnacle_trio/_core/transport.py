@@ -10,10 +10,10 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, TypeGuard
 
 import trio
 
-from ._dataclasses import pickle_by_name
-from ._errors import ConfigurationError
-from ._names import NodeName
-from ._util.callables import function_name, is_async, redacted_repr
+from barnacle_trio._base.callables import function_name, is_async, redacted_repr
+from barnacle_trio._base.dataclasses import pickle_by_name
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.names import NodeName
 
 PeerDownReason: TypeAlias = Literal["lost", "silent", "left", "closed_by_us", "replaced"]
 

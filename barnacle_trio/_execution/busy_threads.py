@@ -15,7 +15,7 @@ from typing import Any
 import outcome
 import trio
 
-from barnacle_trio._platform.processes import PIPES_BELONG_TO_ONE_LOOP
+from barnacle_trio._base.platform.processes import PIPES_BELONG_TO_ONE_LOOP
 
 
 async def skip_thread_queue(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:

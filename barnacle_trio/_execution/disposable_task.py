@@ -8,7 +8,7 @@ from typing import Any
 import outcome
 import trio
 
-from barnacle_trio._util.workarounds.interrupts import find_interrupt
+from barnacle_trio._base.workarounds.interrupts import find_interrupt
 
 
 @trio.lowlevel.enable_ki_protection

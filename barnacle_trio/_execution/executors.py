@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from barnacle_trio._util.callables import function_name, is_async
-from barnacle_trio._util.forks import cached_property
+from barnacle_trio._base.callables import function_name, is_async
+from barnacle_trio._base.forks import cached_property
 from barnacle_trio.etf import Atom, Limits
 from barnacle_trio.etf._encode import pre_encode
 from .executor import Encoder, Executor

@@ -8,9 +8,9 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from barnacle_trio._errors import ProcessExit, RemoteError, printable
-from barnacle_trio._formatting import cut_middle
-from barnacle_trio._util.user_code import Contained
+from barnacle_trio._base.errors import ProcessExit, RemoteError, printable
+from barnacle_trio._base.formatting import cut_middle
+from barnacle_trio._base.user_code import Contained
 from barnacle_trio.etf import Atom, Limits
 
 MAX_REASON_CHARS = 1000  # of the message in ``{python_error, Type, Text}``
@@ -33,7 +33,7 @@ _NODE = Atom("node")
 _RAISED = Atom("raised")
 _NOTE = Atom("note")
 
-_OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._remote.", "barnacle_trio._util.")
+_OWN_MODULES = ("barnacle_trio._execution.", "barnacle_trio._calls.remote.", "barnacle_trio._base.")
 _FAILURE_ATTRIBUTE = "_barnacle_failure"  # Set by `Failure.attach_to`.
 _CONTEXT_ATTRIBUTE = "_barnacle_context"  # Set by `attach_context`.
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import printable
-from barnacle_trio._util.logs import LogLimiter, error_kind
-from barnacle_trio._util.user_code import escape_traceback, log_cleanup_error
+from barnacle_trio._base.errors import printable
+from barnacle_trio._base.logs import LogLimiter, error_kind
+from barnacle_trio._base.user_code import escape_traceback, log_cleanup_error
 from .failure import Failure, take_context
 
 logger = logging.getLogger("barnacle_trio.messages")

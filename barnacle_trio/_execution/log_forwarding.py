@@ -15,11 +15,11 @@ from tempfile import TemporaryDirectory, gettempdir
 
 import trio
 
-from barnacle_trio._errors import NodeCrashed
-from barnacle_trio._platform.sockets import UNIX_FAMILY
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.propagation import set_values
-from barnacle_trio._util.sentry import fork_sentry_scope
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.errors import NodeCrashed
+from barnacle_trio._base.platform.sockets import UNIX_FAMILY
+from barnacle_trio._base.propagation import set_values
+from barnacle_trio._base.sentry import fork_sentry_scope
 from . import worker_main
 from .worker_main import LogAddress
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import printable
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.stacks import coroutine_frames, describe_line, thread_frames, user_stack
+from barnacle_trio._base.errors import printable
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.stacks import coroutine_frames, describe_line, thread_frames, user_stack
 from .limit import CapacityLimit
 
 logger = logging.getLogger("barnacle_trio.node")

@@ -7,7 +7,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
-from barnacle_trio._util.user_code import close_generator
+from barnacle_trio._base.user_code import close_generator
 from .containment import call_contained
 from .executor import Encoder, Executor
 from .failure import Failure

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import trio
 
-from barnacle_trio._errors import ConnectError, RemoteProtocolError
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.values import wait_any
-from barnacle_trio.distribution._processes.inbox import MAX_MAILBOX
-from barnacle_trio.distribution._processes.signals import GlobalName
-from barnacle_trio.distribution._protocol.frames import frame
+from barnacle_trio._base.errors import ConnectError, RemoteProtocolError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.values import wait_any
+from barnacle_trio._beam.processes.inbox import MAX_MAILBOX
+from barnacle_trio._beam.processes.signals import GlobalName
+from barnacle_trio._beam.protocol.frames import frame
 from .runtime import Runtime
 
 # Bounds, in seconds, of the exponential backoff between two checks for a process.

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
-from barnacle_trio.distribution._processes.mailbox import Mailbox
-from barnacle_trio.distribution._protocol.control import OversizedPayload
+from barnacle_trio._beam.processes.mailbox import Mailbox
+from barnacle_trio._beam.protocol.control import OversizedPayload
 from barnacle_trio.etf import Atom
 
 

@@ -20,11 +20,11 @@ from typing import Any, Final
 
 import trio
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio._node.runtime import Runtime
-from barnacle_trio._transport import PeerChange, PeerDown
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio.distribution._protocol import control
 from barnacle_trio.etf import Atom, Pid
 from .protocol import MISSED, SCOPE, UNSENT
 

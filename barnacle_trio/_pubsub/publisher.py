@@ -15,8 +15,8 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import ConnectError
-from barnacle_trio._formatting import shorten
+from barnacle_trio._base.errors import ConnectError
+from barnacle_trio._base.formatting import shorten
 from barnacle_trio._node.node import Node, runtime_of
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from barnacle_trio.etf._encode import encode_bare

@@ -9,11 +9,11 @@ from typing import Any, Final, Generic, TypeVar, overload
 
 import trio
 
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.home_thread import HomeThread
+from barnacle_trio._base.logs import LogLimiter
 from barnacle_trio._conversion.api import ConversionError, converter_for, within_limits
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._util.home_thread import HomeThread
-from barnacle_trio._util.logs import LogLimiter
 from barnacle_trio.etf import Limits
 from .channel_events import ChannelEvent
 from .subscription import MissedMessages

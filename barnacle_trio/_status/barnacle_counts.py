@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from barnacle_trio._util.containers import BoundedDict
+from barnacle_trio._base.containers import BoundedDict
 from .model import AnswerKind
 
 # How many names keep their counts after their last barnacle has closed. Many more would not help:

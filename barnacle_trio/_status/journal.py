@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import trio
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.logs import ALSO_AN_EVENT, LogLimiter
+from barnacle_trio._base.logs import ALSO_AN_EVENT, LogLimiter
+from barnacle_trio._base.names import NodeName
 from .conditions import format_duration
 from .model import JournalEntry, utc
 

@@ -16,7 +16,7 @@ work as in any other asyncio code.
 strategy or the handler of `Node.serve_process`, run on Trio unless you wrap them in `in_asyncio`.
 """
 
-from barnacle_trio._util import exports as _exports
+from barnacle_trio._base import exports as _exports
 from ._api import open_barnacle, open_client_node, open_node, open_pubsub, run
 from ._functions import in_asyncio
 

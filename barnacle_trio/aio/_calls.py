@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from barnacle_trio._jobs.job import Job
-from barnacle_trio._jobs.protocol import Level
-from barnacle_trio._jobs.slots import submission_level
-from barnacle_trio._remote.call import CallJob
+from barnacle_trio._calls.jobs.job import Job
+from barnacle_trio._calls.jobs.protocol import Level
+from barnacle_trio._calls.jobs.slots import submission_level
+from barnacle_trio._calls.remote.call import CallJob
 from ._guest import GuestRun
 
 

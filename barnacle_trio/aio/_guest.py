@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from barnacle_trio._platform.processes import after_fork_in_child
-from barnacle_trio._util.user_code import proxied_task
+from barnacle_trio._base.platform.processes import after_fork_in_child
+from barnacle_trio._base.user_code import proxied_task
 from ._signals import defer_interrupts
 from ._trio_run import TrioRun
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterable
 from typing import Any
 
-from barnacle_trio._util.user_code import close_generator
+from barnacle_trio._base.user_code import close_generator
 from ._functions import in_asyncio
 
 

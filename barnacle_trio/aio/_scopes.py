@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from barnacle_trio._global.asyncio_cleanup import POLL_INTERVAL
-from barnacle_trio._util.user_code import is_cancelled_asyncio_task, let_drain_return
+from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_drain_return
+from barnacle_trio._beam.owners.asyncio_cleanup import POLL_INTERVAL
 from ._guest import GuestRun
 
 

@@ -10,8 +10,8 @@
 
 # A child that is forked while another thread imports a module can never import that module itself.
 # So load this now, and not at the first conversion of a value.
+from barnacle_trio._base import exports as _exports
 from barnacle_trio._conversion import registry as _registry  # noqa: F401
-from barnacle_trio._util import exports as _exports
 from ._client import Client
 from ._current import current_client
 from ._reachability import ClusterUnreachable

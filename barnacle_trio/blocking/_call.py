@@ -6,8 +6,8 @@ from queue import SimpleQueue
 
 from outcome import Error
 
-from barnacle_trio._jobs.job import Job
-from barnacle_trio._remote.call import CallJob
+from barnacle_trio._calls.jobs.job import Job
+from barnacle_trio._calls.remote.call import CallJob
 from ._loop import LoopThread
 from ._operation import next_message
 from ._reachability import HasWorker, Reachability

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 import trio
 
+from barnacle_trio._base.blocks import SyncBlock
+from barnacle_trio._base.errors import PeerUnreachable
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import check_timeout
+from barnacle_trio._beam.processes.signals import AnyDest, GlobalName
+from barnacle_trio._calls.remote.call import Call
+from barnacle_trio._calls.remote.function import RemoteFunction, definition_of
 from barnacle_trio._client.node import ClientSettings
-from barnacle_trio._errors import PeerUnreachable
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
+from barnacle_trio._core.strategy import AnyStrategy
 from barnacle_trio._node.open import MAX_MESSAGE
-from barnacle_trio._remote.call import Call
-from barnacle_trio._remote.function import RemoteFunction, definition_of
-from barnacle_trio._strategy import AnyStrategy
-from barnacle_trio._util.blocks import SyncBlock
-from barnacle_trio._util.validation import check_timeout
-from barnacle_trio.distribution._processes.signals import AnyDest, GlobalName
 from ._call import BlockingJob
 from ._feeder import open_many
 from ._loop import LoopPerProcess

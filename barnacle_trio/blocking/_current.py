@@ -10,11 +10,11 @@ from typing import Any, NoReturn, TypeVar
 
 import trio
 
+from barnacle_trio._calls.remote.call import Call
+from barnacle_trio._calls.remote.caller import Caller
+from barnacle_trio._calls.remote.function import RemoteFunction
 from barnacle_trio._node.node import Node, runtime_of
 from barnacle_trio._node.serving_node import ServingNode, require_serving_node, serving_node
-from barnacle_trio._remote.call import Call
-from barnacle_trio._remote.caller import Caller
-from barnacle_trio._remote.function import RemoteFunction
 from ._client import Client
 from ._loop import WAKE_INTERVAL
 from ._operation import run_blocking

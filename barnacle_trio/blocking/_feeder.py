@@ -13,13 +13,13 @@ from typing import Any, Self
 import trio
 from outcome import Error, Outcome, Value
 
-from barnacle_trio._jobs.bulk import JobResults
-from barnacle_trio._jobs.job import Job
-from barnacle_trio._jobs.pending import PendingJob
-from barnacle_trio._remote.call import Call
-from barnacle_trio._remote.caller import Caller
-from barnacle_trio._remote.many import CallFeeder, open_calls
-from barnacle_trio._remote.protocol import ARGS
+from barnacle_trio._calls.jobs.bulk import JobResults
+from barnacle_trio._calls.jobs.job import Job
+from barnacle_trio._calls.jobs.pending import PendingJob
+from barnacle_trio._calls.remote.call import Call
+from barnacle_trio._calls.remote.caller import Caller
+from barnacle_trio._calls.remote.many import CallFeeder, open_calls
+from barnacle_trio._calls.remote.protocol import ARGS
 from barnacle_trio.etf._terms import Encoded
 from ._operation import ItemIterator, Loop, Operation, ReadAhead, iterate_blocking
 

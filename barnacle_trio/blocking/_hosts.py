@@ -8,8 +8,8 @@ import select
 import sys
 from collections.abc import Callable
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._platform.processes import after_fork_in_child
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.platform.processes import after_fork_in_child
 from barnacle_trio.etf._terms import replace_atoms_lock
 
 logger = logging.getLogger("barnacle_trio.client")

@@ -11,7 +11,7 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeAlias, TypeVar,
 import trio
 from outcome import Error, Outcome, Value
 
-from barnacle_trio._remote.caller import Caller
+from barnacle_trio._calls.remote.caller import Caller
 from ._loop import WAKE_INTERVAL
 from ._reachability import HasWorker
 from ._session import Session

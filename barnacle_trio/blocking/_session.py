@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
+from barnacle_trio._base.background import open_background
 from barnacle_trio._client.node import ClientSettings as ClientSettings
 from barnacle_trio._client.node import open_client_parts
 from barnacle_trio._node.node import runtime_of
-from barnacle_trio._util.background import open_background
 from ._reachability import Reachability
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from typing import Any
 
-from barnacle_trio._remote.call import Call
-from barnacle_trio._remote.reading import RemoteStream
+from barnacle_trio._calls.remote.call import Call
+from barnacle_trio._calls.remote.reading import RemoteStream
 from ._operation import ItemIterator, Loop, ReadAhead, iterate_blocking
 
 # The loop stops forwarding the items of a stream while more than this many are unread.

@@ -18,8 +18,8 @@ import trio
 from cyclopts import App, Parameter, UnknownCommandError
 
 from barnacle_trio import ConfigurationError
-from barnacle_trio._platform.processes import raise_open_file_limit
-from barnacle_trio._platform.stdout import use_utf8
+from barnacle_trio._base.platform.processes import raise_open_file_limit
+from barnacle_trio._base.platform.stdout import use_utf8
 from barnacle_trio.strategies._quoting import redact
 from barnacle_trio.strategies._spec import KINDS
 from ._call import CALL_HELP, call

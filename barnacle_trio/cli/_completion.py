@@ -11,7 +11,7 @@ from cyclopts import App
 from cyclopts.completion import CompletionContext
 
 from barnacle_trio import BarnacleError
-from barnacle_trio._names import parse_name
+from barnacle_trio._base.names import parse_name
 from barnacle_trio.epmd import names
 from barnacle_trio.strategies._spec import KINDS
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import trio
 
+from barnacle_trio._base.environment import read_variable
 from barnacle_trio._execution.failure import is_logging_failure
 from barnacle_trio._execution.process_pool import INITIALIZERS
 from barnacle_trio._execution.running import current_call
-from barnacle_trio._util.environment import read_variable
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 _CACHE_ATTRIBUTES = ("default_timeout", "key_func", "key_prefix", "version")

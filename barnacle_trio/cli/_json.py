@@ -14,10 +14,10 @@ from datetime import date, time
 from typing import Any
 
 from barnacle_trio import Atom, ConfigurationError, ConversionError, from_term
+from barnacle_trio._base.errors import printable
+from barnacle_trio._base.formatting import cut_middle, shorten
 from barnacle_trio._conversion.base import is_map
 from barnacle_trio._conversion.command_line import parse_json
-from barnacle_trio._errors import printable
-from barnacle_trio._formatting import cut_middle, shorten
 
 _BYTES = Atom("$bytes")
 _STRUCT = Atom("__struct__")

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from barnacle_trio import ConfigurationError, RemoteFunction
-from barnacle_trio._formatting import shorten
-from barnacle_trio._util.callables import signature_of
+from barnacle_trio._base.callables import signature_of
+from barnacle_trio._base.formatting import shorten
 from ._modules import Function, check_target, import_user_module, reporting_user_errors
 from ._shutdown import EXIT_DELAY, Shutdown
 

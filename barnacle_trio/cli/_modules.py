@@ -15,9 +15,12 @@ from types import ModuleType
 from typing import Any, TypeAlias
 
 from barnacle_trio import ConfigurationError, RemoteFunction
-from barnacle_trio._errors import leaf_exceptions
-from barnacle_trio._formatting import cut_at_password, shorten
-from barnacle_trio._remote.function import (
+from barnacle_trio._base.errors import leaf_exceptions
+from barnacle_trio._base.formatting import cut_at_password, shorten
+from barnacle_trio._base.stacks import FRAMEWORK_PACKAGES, package_of
+from barnacle_trio._base.user_code import Contained
+from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice
+from barnacle_trio._calls.remote.function import (
     Definition,
     definition_of,
     hidden_definition,
@@ -25,9 +28,6 @@ from barnacle_trio._remote.function import (
     serve_options_of,
     wrong_order,
 )
-from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, package_of
-from barnacle_trio._util.user_code import Contained
-from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from ._console import CommandError
 
 logger = logging.getLogger("barnacle_trio.cli")

@@ -16,10 +16,10 @@ import trio
 from cyclopts import Parameter
 
 from barnacle_trio import ConfigurationError
-from barnacle_trio._platform.processes import after_fork_in_child
-from barnacle_trio._util.environment import read_variable
-from barnacle_trio._util.stop_signals import stop_handlers
-from barnacle_trio._util.validation import check_seconds
+from barnacle_trio._base.environment import read_variable
+from barnacle_trio._base.platform.processes import after_fork_in_child
+from barnacle_trio._base.stop_signals import stop_handlers
+from barnacle_trio._base.validation import check_seconds
 from barnacle_trio.blocking._hosts import green_thread_library
 from . import _django as django
 from ._lifespan import Lifespan, check_lifespan_target

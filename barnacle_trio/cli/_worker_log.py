@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
-from barnacle_trio._errors import printable
-from barnacle_trio._util.workarounds.logging_config import all_loggers, keep_loggers_enabled
+from barnacle_trio._base.errors import printable
+from barnacle_trio._base.workarounds.logging_config import all_loggers, keep_loggers_enabled
 
 _LIBRARY = "barnacle_trio"
 

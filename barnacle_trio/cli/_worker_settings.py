@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from barnacle_trio import ConfigurationError, Strategy, epmd, local_epmd
-from barnacle_trio._formatting import shorten
-from barnacle_trio._remote.function import with_max_concurrent
-from barnacle_trio._util.sockets import is_literal, is_loopback
-from barnacle_trio.distribution._connections.tls_options import expand_home
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.net.sockets import is_literal, is_loopback
+from barnacle_trio._beam.connections.tls_options import expand_home
+from barnacle_trio._calls.remote.function import with_max_concurrent
 from barnacle_trio.strategies._spec import KINDS, parse_words, strategy_words
 from ._modules import Function
 from ._options import CookieOptions, NodeFlags, TlsFiles, choose_fixed_port, parse_listen

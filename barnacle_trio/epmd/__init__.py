@@ -2,7 +2,7 @@
 
 import typing
 
-from barnacle_trio._util import exports as _exports
+from barnacle_trio._base import exports as _exports
 
 if typing.TYPE_CHECKING:
     from barnacle_trio.epmd._client import Registration as Registration

@@ -20,9 +20,9 @@ def serve() -> None:
 
     import trio
 
-    from barnacle_trio._errors import ConfigurationError
-    from barnacle_trio._platform.processes import raise_open_file_limit
-    from barnacle_trio._util.sockets import public_addresses
+    from barnacle_trio._base.errors import ConfigurationError
+    from barnacle_trio._base.net.sockets import public_addresses
+    from barnacle_trio._base.platform.processes import raise_open_file_limit
     from barnacle_trio.epmd._server import serve_epmd
 
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C may simply end the process

@@ -7,8 +7,8 @@ from typing import Final
 
 import trio
 
-from barnacle_trio._errors import BarnacleError
-from barnacle_trio._util.dial_progress import begin_step
+from barnacle_trio._base.errors import BarnacleError
+from barnacle_trio._base.net.dial_progress import begin_step
 from . import _wire as wire
 from ._client import QUERY_TIMEOUT, fetch_names, lookup, lookup_timeout, query_step, timeout_error
 

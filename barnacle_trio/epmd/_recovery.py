@@ -12,8 +12,8 @@ from typing import Final
 
 import trio
 
-from barnacle_trio._platform.processes import command_lines
-from barnacle_trio._util.forks import cached_property
+from barnacle_trio._base.forks import cached_property
+from barnacle_trio._base.platform.processes import command_lines
 
 # Seconds in which running nodes register with a new port mapper. BEAM nodes try every 2 s. This
 # must be less than the 5 s for which clients wait for an answer.

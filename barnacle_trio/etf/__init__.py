@@ -31,7 +31,7 @@ Decoding a peer's bytes and encoding the result gives the same term, but not alw
 bytes: a term can have several encodings, and `encode` always chooses the same one.
 """
 
-from barnacle_trio._util import exports as _exports
+from barnacle_trio._base import exports as _exports
 from ._decode import decode, decode_prefix
 from ._encode import Map, encode
 from ._errors import DecodeError, EncodeError, Limits

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from barnacle_trio._formatting import safe_repr
+from barnacle_trio._base.formatting import safe_repr
 from ._errors import EncodeError
 from ._terms import Atom
 

@@ -1,6 +1,6 @@
 """A live web page that shows a node and its cluster. Requires the ``page`` extra."""
 
-from barnacle_trio._util import exports as _exports
+from barnacle_trio._base import exports as _exports
 from ._server import serve_page
 
 __all__ = ["serve_page"]

@@ -8,10 +8,10 @@ import time
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._util.environment import read_variable
-from barnacle_trio._util.sockets import is_literal
+from barnacle_trio._base.environment import read_variable
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.net.sockets import is_literal
 
 # Import this eagerly, because an upgrade may replace the files while the program runs.
 try:

@@ -8,11 +8,11 @@ from typing import Protocol
 
 import trio
 
-from barnacle_trio._errors import BarnacleCrashed
-from barnacle_trio._names import NodeName
-from barnacle_trio._strategy import SERVE_MODE, ServeMode, Strategy
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.rates import backoff
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.errors import BarnacleCrashed
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.rates import backoff
+from barnacle_trio._core.strategy import SERVE_MODE, ServeMode, Strategy
 from ._base import FunctionStrategy
 
 # A service reports the first error of an outage, until that has not recurred for this long.

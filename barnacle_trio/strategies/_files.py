@@ -8,10 +8,10 @@ import stat
 from functools import partial
 from pathlib import Path
 
-from barnacle_trio._errors import DiscoveryError
-from barnacle_trio._platform.files import HAS_FILE_MODES, NON_BLOCKING
-from barnacle_trio._strategy import run_in_thread
-from barnacle_trio._util.validation import decode_text
+from barnacle_trio._base.errors import DiscoveryError
+from barnacle_trio._base.platform.files import HAS_FILE_MODES, NON_BLOCKING
+from barnacle_trio._base.validation import decode_text
+from barnacle_trio._core.strategy import run_in_thread
 
 MAX_FILE_BYTES = 1 << 20
 # Parsing stops after this many invalid lines.

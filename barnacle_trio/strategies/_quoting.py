@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from barnacle_trio._formatting import shorten
+from barnacle_trio._base.formatting import shorten
 
 _QUOTED = r"""(?:"[^"]*"|'[^']*')"""
 _QUOTED_VALUE = re.compile(rf"(?<![^\s:,=@]){_QUOTED}(?![^\s,@])")

@@ -19,9 +19,9 @@ from urllib.parse import unquote
 
 import barnacle_trio
 from barnacle_trio import ConfigurationError, Strategy
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import check_host, parse_name
-from barnacle_trio._util.environment import QUOTES, is_quoted, unexpanded_reference_message
+from barnacle_trio._base.environment import QUOTES, is_quoted, unexpanded_reference_message
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import check_host, parse_name
 from ._pickling import picklable
 from ._quoting import may_contain_secret, redact, split_words
 

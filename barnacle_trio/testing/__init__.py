@@ -4,7 +4,7 @@ They need neither a network nor Erlang, and work with any Trio clock. The in-mem
 event recorder also work on asyncio.
 """
 
-from barnacle_trio._util import exports as _exports
+from barnacle_trio._base import exports as _exports
 from ._client import open_client
 from ._fakes import HANG, FakePeer, FakeTransport, ScriptedStrategy, check_strategy, check_transport
 from ._memory import EventRecorder, MemoryNetwork, open_memory_nodes

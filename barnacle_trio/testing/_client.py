@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from barnacle_trio import RemoteFunction, epmd, open_barnacle
-from barnacle_trio._util.background import open_background
+from barnacle_trio._base.background import open_background
 from barnacle_trio.blocking import Client
 from barnacle_trio.blocking._loop import LoopPerProcess
 from barnacle_trio.blocking._operation import run_blocking

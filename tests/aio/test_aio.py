@@ -21,8 +21,8 @@ from aiohttp import ClientSession, web
 
 import barnacle_trio
 from barnacle_trio import Atom, ConnectError, ProcessDown, RemoteError, RestartPolicy, aio, epmd
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import frame
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import frame
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique
 from tests.support.intruder import open_intruder, reachable_node

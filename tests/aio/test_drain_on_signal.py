@@ -9,7 +9,7 @@ import trio
 from barnacle_trio import PeerUnreachable, aio, remote
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
-from tests.node.test_drain_on_signal import Announcer
+from tests.node.leaving.test_drain_on_signal import Announcer
 from tests.support.memory_pairs import A, B
 
 C = "c@memory"

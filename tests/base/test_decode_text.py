@@ -2,7 +2,7 @@
 
 import pytest
 
-from barnacle_trio._util.validation import decode_text
+from barnacle_trio._base.validation import decode_text
 
 TEXT = "list: [1]\nname: café\n"
 

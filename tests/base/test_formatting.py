@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from barnacle_trio._formatting import one_line, safe_repr, shorten
+from barnacle_trio._base.formatting import one_line, safe_repr, shorten
 
 
 def test_shorten_escapes_and_truncates():

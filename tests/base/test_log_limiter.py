@@ -5,7 +5,7 @@ import logging
 
 import trio
 
-from barnacle_trio._util.logs import (
+from barnacle_trio._base.logs import (
     CRASH_INTERVAL,
     MAX_REMEMBERED_ITEMS,
     SKIPPED_ITEMS_INTERVAL,

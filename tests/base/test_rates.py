@@ -1,7 +1,7 @@
 """`TokenBucket` and `BoundedDict`."""
 
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.rates import TokenBucket
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.rates import TokenBucket
 
 
 def test_assignment_refreshes_an_entry():

@@ -1,6 +1,6 @@
 """`Soon`, which calls functions without a pass of Trio's loop."""
 
-from barnacle_trio._util.soon import current_soon
+from barnacle_trio._base.soon import current_soon
 
 
 async def test_functions_are_called_at_the_end_of_a_read():

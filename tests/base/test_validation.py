@@ -28,7 +28,7 @@ from barnacle_trio import (
 from barnacle_trio.epmd import Epmd, names
 from barnacle_trio.page import serve_page
 from barnacle_trio.testing import FakeTransport
-from tests.jobs.workers import echo, open_shared_worker
+from tests.calls.jobs.workers import echo, open_shared_worker
 from tests.support.programs import require_libpq
 
 

@@ -5,7 +5,7 @@ from contextlib import aclosing
 import pytest
 import trio
 
-from barnacle_trio._util.values import SettableValue
+from barnacle_trio._base.values import SettableValue
 from tests.support.barnacles import settle
 
 

@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 from barnacle_trio import Atom, open_node
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import frame
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import frame
 
 COOKIE = "a_cookie_for_benchmarks"
 

@@ -1,4 +1,4 @@
-"""What only the blocking client does. tests/remote/test_clients.py has what all clients share."""
+"""What only the blocking client does. tests/calls/remote/test_clients.py tests all clients."""
 
 import asyncio
 import sqlite3

@@ -16,7 +16,7 @@ from barnacle_trio import (
     open_node,
 )
 from barnacle_trio._client import quiet_start
-from barnacle_trio._strategy import SERVE_MODE, ServeMode
+from barnacle_trio._core.strategy import SERVE_MODE, ServeMode
 from barnacle_trio.testing import ScriptedStrategy
 from tests.blocking.worker import COOKIE, double
 from tests.support.beam import unique

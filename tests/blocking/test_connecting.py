@@ -19,7 +19,7 @@ from barnacle_trio import (
     epmd,
     local_epmd,
 )
-from barnacle_trio._strategy import SERVE_MODE, ServeMode
+from barnacle_trio._core.strategy import SERVE_MODE, ServeMode
 from tests.blocking.programs import client_threads, wait_until
 from tests.blocking.worker import COOKIE, count, double, hang, worker_pid
 from tests.support.beam import unique

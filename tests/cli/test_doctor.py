@@ -8,6 +8,9 @@ import pytest
 import trio
 
 from barnacle_trio import CookieRejected, FixedPort, NodeName, PeerUnreachable, open_node
+from barnacle_trio._beam.connections.challenges import digest
+from barnacle_trio._beam.connections.handshake import Identity
+from barnacle_trio._beam.protocol.frames import Flag
 from barnacle_trio.cli._doctor import _classify_error
 from barnacle_trio.cli._findings import (
     ConnectFailure,
@@ -18,9 +21,6 @@ from barnacle_trio.cli._findings import (
     check_reachability,
     check_registration,
 )
-from barnacle_trio.distribution._connections.challenges import digest
-from barnacle_trio.distribution._connections.handshake import Identity
-from barnacle_trio.distribution._protocol.frames import Flag
 from barnacle_trio.epmd import open_registration, serve_epmd
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, output, run_python, tls_flags

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from barnacle_trio import blocking, epmd, open_node, remote
-from barnacle_trio._node.status_service import StatusService
-from tests.remote.shop import nap, tokens
+from barnacle_trio._node.monitoring.status_service import StatusService
+from tests.calls.remote.shop import nap, tokens
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, output
 from tests.support.process import until

@@ -14,7 +14,7 @@ from barnacle_trio.cli._doctor import ping
 from barnacle_trio.cli._functions import functions
 from barnacle_trio.cli._options import ConnectOptions, CookieOptions, TlsFiles
 from barnacle_trio.cli._status import status
-from tests.remote.shop import nap
+from tests.calls.remote.shop import nap
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import Hosts
 from tests.support.tls_lab import Lab

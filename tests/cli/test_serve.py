@@ -23,7 +23,7 @@ from barnacle_trio import (
     open_barnacle,
     open_node,
 )
-from barnacle_trio._util.stop_signals import REPEATED_SIGNAL_SECONDS
+from barnacle_trio._base.stop_signals import REPEATED_SIGNAL_SECONDS
 from barnacle_trio.cli._console import CommandError
 from barnacle_trio.cli._lifespan import Lifespan
 from barnacle_trio.cli._modules import load_functions

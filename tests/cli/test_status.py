@@ -187,8 +187,8 @@ async def test_signal_interrupts_ping(number, code):
 
 async def test_status_of_healthy_cluster(caplog, monkeypatch):
     # A stall of this process would add an event.
-    monkeypatch.setattr("barnacle_trio._node.watchdog.BLOCKED_THRESHOLD", math.inf)
-    monkeypatch.setattr("barnacle_trio._node.watchdog.SUSPENDED_THRESHOLD", math.inf)
+    monkeypatch.setattr("barnacle_trio._node.monitoring.watchdog.BLOCKED_THRESHOLD", math.inf)
+    monkeypatch.setattr("barnacle_trio._node.monitoring.watchdog.SUSPENDED_THRESHOLD", math.inf)
     name, other = unique("whole"), unique("other")
     async with (
         open_node(name, cookie=COOKIE) as node,

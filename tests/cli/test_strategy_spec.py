@@ -6,7 +6,7 @@ import pytest
 
 import barnacle_trio
 from barnacle_trio import ASK, ConfigurationError, NodeName, epmd
-from barnacle_trio._strategy import discover
+from barnacle_trio._core.strategy import discover
 from barnacle_trio.strategies._spec import KINDS, depends_on_own_name, parse_words
 from tests.support.platforms import needs_posix, set_home
 from tests.support.programs import require_libpq

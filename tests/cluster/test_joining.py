@@ -20,7 +20,7 @@ from barnacle_trio import (
     postgres,
     remote,
 )
-from barnacle_trio._barnacle import joining, poller
+from barnacle_trio._core.loop import joining, poller
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.dns_server import open_dns_server, resolver_for
 from tests.support.gossip_lab import fast_gossip

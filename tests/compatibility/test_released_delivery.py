@@ -4,8 +4,8 @@ import pytest
 
 from barnacle_trio import open_node
 from tests.compatibility.releases import MARKS, RELEASES, TODAY
-from tests.node.test_delivery_sockets import LARGE, STORE, hide_counters, thaw_later
-from tests.node.test_dropped_messages import SMALL_STORE
+from tests.node.leaving.test_delivery_sockets import LARGE, STORE, hide_counters, thaw_later
+from tests.node.leaving.test_dropped_messages import SMALL_STORE
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -64,7 +64,7 @@ async def test_drop_disturbs_neither_version(run_version, release, is_sender_rel
 MEASURE = """
 import sys, trio
 from barnacle_trio import ProcessDown, open_node, remote
-from barnacle_trio._jobs import protocol
+from barnacle_trio._calls.jobs import protocol
 
 @remote(name="measure")
 async def measure(data: bytes) -> int:

@@ -5,7 +5,7 @@ import trio
 
 from barnacle_trio import open_node
 from tests.compatibility.releases import MARKS, RELEASES
-from tests.node.test_drain_name import drain_during_call
+from tests.node.leaving.test_drain_name import drain_during_call
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS

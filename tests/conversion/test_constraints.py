@@ -42,6 +42,7 @@ from pydantic_core import core_schema
 from barnacle_trio import ConfigurationError, RemoteError, from_term, remote, to_term
 from barnacle_trio._conversion import constraints
 from barnacle_trio.testing import open_client
+from tests.calls.remote.shop import open_cluster
 from tests.conversion.values import (
     Point,
     assert_arrives,
@@ -50,7 +51,6 @@ from tests.conversion.values import (
     load_error,
     round_trip,
 )
-from tests.remote.shop import open_cluster
 
 NAIVE = datetime.combine(date(2026, 1, 2), time())
 

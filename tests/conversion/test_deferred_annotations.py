@@ -10,9 +10,9 @@ import pytest
 
 from barnacle_trio import ConfigurationError, RemoteError
 from barnacle_trio.testing import open_client
+from tests.calls.remote.shop import open_cluster, read
 from tests.conversion.modules import both_spellings, open_module
 from tests.conversion.values import annotation_error, assert_arrives, dump_error
-from tests.remote.shop import open_cluster, read
 from tests.support.platforms import needs_python_3_15
 
 DAY, ID = date(2030, 1, 2), UUID(int=7)

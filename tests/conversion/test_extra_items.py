@@ -12,8 +12,8 @@ import typing_extensions
 from pydantic import BaseModel, PositiveInt, model_validator
 
 from barnacle_trio import Atom, EncodeError, from_term, to_term
+from barnacle_trio._calls.remote.layouts import describe_records, find_replaced_field
 from barnacle_trio._conversion.api import converter_for, from_command_line, within_limits
-from barnacle_trio._remote.layouts import describe_records, find_replaced_field
 from barnacle_trio.etf import Limits, Map
 from tests.conversion.values import (
     Point,

@@ -7,10 +7,10 @@ import trio.testing
 
 from barnacle_trio import Topic, open_pubsub, remote
 from barnacle_trio.testing import open_client, open_memory_nodes
+from tests.calls.remote.shop import open_cluster, read
 from tests.conversion import forms
 from tests.conversion.forms import EVERYTHING, FORMS, Stream
 from tests.conversion.values import assert_arrives
-from tests.remote.shop import open_cluster, read
 from tests.support.cli_lab import output, serving
 from tests.support.memory_pairs import A, B
 

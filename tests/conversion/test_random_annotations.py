@@ -8,10 +8,10 @@ import pytest
 from pydantic import BaseModel
 
 from barnacle_trio import Topic, open_pubsub
+from tests.calls.remote.shop import open_cluster, read
 from tests.conversion.modules import open_module
 from tests.conversion.random_programs import Writer
 from tests.conversion.values import round_trip
-from tests.remote.shop import open_cluster, read
 from tests.support.scale import scaled
 
 

@@ -6,8 +6,9 @@ import struct
 import pytest
 import trio
 
-from barnacle_trio import NodeName, _errors
-from barnacle_trio._util.sockets import reusing_addresses
+from barnacle_trio import NodeName
+from barnacle_trio._base import errors as _errors
+from barnacle_trio._base.net.sockets import reusing_addresses
 from barnacle_trio.epmd import Epmd, PortEntry, _client, lookup, names, open_registration
 from barnacle_trio.epmd import _wire as wire
 from tests.support.cluster_lab import black_hole

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, NodeName, open_node
-from barnacle_trio._errors import NameTakenError, PeerUnreachable, RemoteProtocolError
+from barnacle_trio._base.errors import NameTakenError, PeerUnreachable, RemoteProtocolError
 from barnacle_trio.epmd import Epmd, FixedPort, _mapper, _server, names, open_registration
 from tests.support import epmd_lab as lab
 from tests.support.platforms import LIST_LISTENERS

@@ -10,9 +10,9 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 import trio
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio._util.accepting import MAX_ACCEPTS_PER_BATCH
-from barnacle_trio._util.sockets import listen
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._base.net.accepting import MAX_ACCEPTS_PER_BATCH
+from barnacle_trio._base.net.sockets import listen
 from barnacle_trio.epmd import _server, _wire, names, serve_epmd
 from tests.support import epmd_lab
 from tests.support.beam import open_beam

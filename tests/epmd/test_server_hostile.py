@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio._util import accepting as _accepting
+from barnacle_trio._base.net import accepting as _accepting
 from barnacle_trio.epmd import _server, _wire, serve_epmd
 from tests.support.epmd_lab import alive, ask, connect, framed, read_all, register
 from tests.support.platforms import LOOPBACK_ADDRESSES, needs_loopback_addresses, needs_posix

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from barnacle_trio._errors import RemoteProtocolError
+from barnacle_trio._base.errors import RemoteProtocolError
 from barnacle_trio.epmd import _wire as wire
 
 

@@ -15,7 +15,7 @@ import trio
 from trio.testing import MockClock
 
 from barnacle_trio import Atom, ConversionError, from_term, to_term
-from barnacle_trio._node import watchdog
+from barnacle_trio._node.monitoring import watchdog
 from barnacle_trio.etf import ImproperList, decode, encode
 from barnacle_trio.testing import open_memory_nodes
 

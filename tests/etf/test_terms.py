@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
-from barnacle_trio import Atom, BitString, EncodeError, Export, NodeName, _errors
+from barnacle_trio import Atom, BitString, EncodeError, Export, NodeName
+from barnacle_trio._base import errors as _errors
 from barnacle_trio.etf import Fun, ImproperList, Limits, Map, Pid, Port, Reference, decode, encode
 
 NODE = Atom("a@b")

@@ -10,7 +10,7 @@ import pytest
 from barnacle_trio import remote
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
-from tests.remote.shop import read
+from tests.calls.remote.shop import read
 
 
 @asynccontextmanager

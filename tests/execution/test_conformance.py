@@ -12,9 +12,9 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, ProcessDown, RemoteError, aio, in_process
-from barnacle_trio._errors import leaf_exceptions
+from barnacle_trio._base.errors import leaf_exceptions
+from barnacle_trio._calls.streams import window
 from barnacle_trio._execution import process_executor
-from barnacle_trio._streams import window
 from barnacle_trio.testing import open_memory_nodes
 from tests.execution import scripted
 from tests.support.memory_pairs import A, B

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError, remote
-from tests.remote.shop import open_cluster
+from tests.calls.remote.shop import open_cluster
 
 
 @remote

@@ -5,7 +5,7 @@ import sys
 import pytest
 import trio
 
-from tests.remote.shop import open_cluster
+from tests.calls.remote.shop import open_cluster
 from tests.support import busy_program
 
 FRAGILE = {

@@ -15,7 +15,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ProcessDown, RemoteError
-from barnacle_trio.distribution._connections.writer import Writer
+from barnacle_trio._beam.connections.writer import Writer
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.memory_pairs import A, B
 from tests.support.process import until

@@ -10,9 +10,9 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, ConnectError, ProcessDown, RemoteError
-from barnacle_trio.distribution._processes import exposed
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS
+from barnacle_trio._beam.processes import exposed
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS
 from barnacle_trio.testing import MemoryNetwork
 from tests.support.intruder import open_intruder, reachable_node
 from tests.support.memory_pairs import A, B

@@ -1,6 +1,6 @@
 """Helpers shared by the fuzz targets."""
 
-from barnacle_trio._errors import RemoteProtocolError
+from barnacle_trio._base.errors import RemoteProtocolError
 
 
 def attempt(parse, *args, error=RemoteProtocolError, limit=900, **options):

@@ -1,6 +1,6 @@
 """Fuzz the parsers of port mapper requests and responses."""
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.epmd import _wire as wire
 from tests.fuzz.checks import attempt, sliced
 

@@ -6,7 +6,7 @@ with plaintext that the harness encrypts, as sent by someone who knows the secre
 
 from cryptography.hazmat.primitives.padding import PKCS7
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.strategies._gossip.packets import (
     MAX_PACKET_BYTES,
     EncryptedCodec,

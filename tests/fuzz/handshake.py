@@ -6,9 +6,9 @@ from a peer that waits for replies, or in chunks of a fixed size.
 
 from contextlib import suppress
 
-from barnacle_trio._errors import BarnacleError
-from barnacle_trio.distribution._connections.challenges import ChallengeRegistry, digest
-from barnacle_trio.distribution._connections.handshake import MAX_MESSAGE, HandshakeResult
+from barnacle_trio._base.errors import BarnacleError
+from barnacle_trio._beam.connections.challenges import ChallengeRegistry, digest
+from barnacle_trio._beam.connections.handshake import MAX_MESSAGE, HandshakeResult
 from tests.fuzz.checks import sliced
 from tests.support.handshakes import (
     ANN,

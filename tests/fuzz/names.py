@@ -12,17 +12,12 @@ import dns.name
 import dns.rdatatype
 import dns.resolver
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._names import NodeName
-from barnacle_trio._node import options as _options
-from barnacle_trio._node.options import NodeOptions
-from barnacle_trio.distribution._connections.erlang_terms import parse_terms
-from barnacle_trio.distribution._protocol.frames import (
-    MANDATORY_FLAGS,
-    Flag,
-    known_flags,
-    missing_flags,
-)
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.erlang_terms import parse_terms
+from barnacle_trio._beam.protocol.frames import MANDATORY_FLAGS, Flag, known_flags, missing_flags
+from barnacle_trio._node.config import options as _options
+from barnacle_trio._node.config.options import NodeOptions
 from barnacle_trio.etf import Atom
 from barnacle_trio.strategies._dns.lookup import find_addresses, find_targets
 from barnacle_trio.strategies._files import MAX_BAD_LINES

@@ -19,9 +19,9 @@ import trio
 from trio.testing import MockClock
 
 from barnacle_trio import ConnectError
+from barnacle_trio._beam.connections import writer
+from barnacle_trio._beam.processes import gen_server
 from barnacle_trio._execution import shared_tasks
-from barnacle_trio.distribution._connections import writer
-from barnacle_trio.distribution._processes import gen_server
 from barnacle_trio.testing import MemoryNetwork
 from tests.lab.scenarios import Trial, hosts, scenario
 from tests.support.cluster_history import Fault, History, choose_cut

@@ -19,8 +19,8 @@ from barnacle_trio import (
     remote,
     testing,
 )
+from tests.calls.remote.shop import ONE, open_cluster, read
 from tests.metrics.test_metrics import metric_value, parse_series
-from tests.remote.shop import ONE, open_cluster, read
 
 
 @remote(max_concurrent=1, raises=KeyError)

@@ -21,7 +21,7 @@ from barnacle_trio import (
     supervise,
     testing,
 )
-from barnacle_trio._node.metrics import MEASURE_INTERVAL
+from barnacle_trio._node.monitoring.metrics import MEASURE_INTERVAL
 from tests.aio.loops import in_loop
 from tests.metrics.test_otel import fail_to_dial, open_node
 from tests.support.beam import COOKIE, unique
@@ -237,7 +237,7 @@ async def test_failed_last_measurement_keeps_the_previous_one(backend, monkeypat
     async with open_node() as node:
         await fail_to_dial(node)
         backend.observe(node)
-        monkeypatch.setattr("barnacle_trio._node.metrics.function_metrics", None)
+        monkeypatch.setattr("barnacle_trio._node.monitoring.metrics.function_metrics", None)
 
     assert backend.export("dials", "result")["unreachable"] == 1
     assert "could not collect metrics" in caplog.text

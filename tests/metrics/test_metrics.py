@@ -22,11 +22,11 @@ from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from barnacle_trio import ConnectError, metrics, open_barnacle
-from barnacle_trio._node.metrics import MetricsWriter
+from barnacle_trio._node.monitoring.metrics import MetricsWriter
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._status.model import Condition
 from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_client
-from tests.remote.shop import nap
+from tests.calls.remote.shop import nap
 from tests.support.barnacles import settle
 from tests.support.cluster_lab import open_all
 from tests.support.platforms import needs_posix

@@ -13,7 +13,7 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
 
 from barnacle_trio import metrics, remote
-from barnacle_trio._node import metrics as node_metrics
+from barnacle_trio._node.monitoring import metrics as node_metrics
 from barnacle_trio.metrics import _otel
 from barnacle_trio.testing import open_client
 from tests.metrics.test_otel import Telemetry, fail_to_dial, open_node

@@ -6,8 +6,13 @@ import pytest
 import trio
 
 from barnacle_trio import NodeName, open_node
-from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, PeerUnreachable
-from barnacle_trio.distribution._protocol import probes
+from barnacle_trio._base.errors import (
+    CookieRejected,
+    HandshakeRefused,
+    NameTakenError,
+    PeerUnreachable,
+)
+from barnacle_trio._beam.protocol import probes
 from barnacle_trio.epmd import names
 from tests.node.test_peer_events import record, summarize
 from tests.support.beam import COOKIE, NO_AUTO_CONNECT, open_beam, unique

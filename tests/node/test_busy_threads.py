@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from barnacle_trio._platform import stdout
+from barnacle_trio._base.platform import stdout
+from barnacle_trio._beam.connections import tls
 from barnacle_trio.cli import _console as console
-from barnacle_trio.distribution._connections import tls
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.memory_pairs import A
 from tests.support.page_client import open_page

@@ -17,11 +17,11 @@ from barnacle_trio import (
     open_barnacle,
     open_node,
 )
-from barnacle_trio._util import anonymous_names
-from barnacle_trio.distribution._connections.challenges import digest
-from barnacle_trio.distribution._protocol import probes
-from barnacle_trio.distribution._protocol.control import RegSend
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS
+from barnacle_trio._base import anonymous_names
+from barnacle_trio._beam.connections.challenges import digest
+from barnacle_trio._beam.protocol import probes
+from barnacle_trio._beam.protocol.control import RegSend
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS
 from barnacle_trio.epmd import names
 from barnacle_trio.etf import encode
 from tests.support.beam import COOKIE, unique
@@ -197,7 +197,7 @@ async def test_survey_does_not_disturb_c_node(node, program, monkeypatch):
             await node._runtime.status_service.ask_others()
             await trio.sleep(0.05)
 
-    monkeypatch.setattr("barnacle_trio._node.status_service.SURVEY_INTERVAL", 0.1)
+    monkeypatch.setattr("barnacle_trio._node.monitoring.status_service.SURVEY_INTERVAL", 0.1)
     name = unique("c")
     async with open_barnacle(epmd([name, "away@127.0.0.1"]), node), trio.open_nursery() as nursery:
         nursery.start_soon(keep_surveying)

@@ -3,7 +3,7 @@
 import pytest
 
 from barnacle_trio import aio, epmd, open_client_node, open_node
-from barnacle_trio._names import random_basename
+from barnacle_trio._base.names import random_basename
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import running

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from barnacle_trio import PeerUnreachable, aio, epmd, erlang_hosts, open_barnacle, open_node
-from barnacle_trio._util.sockets import MAX_LOOKUP_THREADS, resolve_host
+from barnacle_trio._base.net.sockets import MAX_LOOKUP_THREADS, resolve_host
 from barnacle_trio.epmd import Epmd, names
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique

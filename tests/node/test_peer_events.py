@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, Down, NameTakenError, NodeCrashed, PeerDown, PeerUp, Pid
-from barnacle_trio.distribution._connections import peers
+from barnacle_trio._beam.connections import peers
 from barnacle_trio.testing._memory import MemoryNetwork, open_memory_nodes
 from tests.support.memory_pairs import A, B, C
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, open_node
-from barnacle_trio._jobs import scheduler
+from barnacle_trio._calls.jobs import scheduler
 from tests.support import models
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import run_python

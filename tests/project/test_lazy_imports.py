@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from barnacle_trio import propagate_context, remote
-from barnacle_trio._util.propagation import variables
-from tests.remote.shop import read
+from barnacle_trio._base.propagation import variables
+from tests.calls.remote.shop import read
 from tests.support.cli_lab import serving
 from tests.support.platforms import needs_python_3_15
 from tests.support.process import ROOT, run_program

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import NotServedError
-from tests.remote.shop import nap
+from tests.calls.remote.shop import nap
 from tests.support.pages import PAGES
 
 LOADING_SECONDS = 10

@@ -12,8 +12,8 @@ import trio
 import yaml
 
 from barnacle_trio import ConnectError, NodeName, kubernetes, open_node
-from barnacle_trio._strategy import discover
-from barnacle_trio.distribution._connections.tls import RELOAD_INTERVAL
+from barnacle_trio._beam.connections.tls import RELOAD_INTERVAL
+from barnacle_trio._core.strategy import discover
 from tests.blocking.programs import require_modules
 from tests.cli import served
 from tests.lab.network import open_lan

@@ -13,7 +13,7 @@ import trio
 from barnacle_trio import epmd, open_pubsub
 from examples.shop import __main__ as shop
 from examples.shop import web
-from tests.remote.shop import nap
+from tests.calls.remote.shop import nap
 from tests.support.page_client import ask
 from tests.support.process import WAIT_TIMEOUT, until
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, MissedMessages, Topic, aio, open_node, open_pubsub
+from barnacle_trio._beam.processes.inbox import MAX_MAILBOX
 from barnacle_trio._pubsub.protocol import FORWARD, SCOPE, TO_SUBSCRIBERS
-from barnacle_trio.distribution._processes.inbox import MAX_MAILBOX
 from barnacle_trio.etf import EncodeError, Limits
 from tests.aio.loops import in_loop
 from tests.pubsub.test_losses import ADAPTER, MISSED, rest

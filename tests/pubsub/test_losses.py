@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, MissedMessages, Topic, aio, open_barnacle, open_pubsub
+from barnacle_trio._core.transport import PeerDown
 from barnacle_trio._pubsub.notices import MAX_REPORTED_TOPICS
 from barnacle_trio._pubsub.protocol import SCOPE
-from barnacle_trio._transport import PeerDown
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique

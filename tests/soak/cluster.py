@@ -7,9 +7,9 @@ from unittest.mock import patch
 import trio
 
 from barnacle_trio import Missed, NodeDown, NodeName, NodeUp, ShutDown, open_barnacle
-from barnacle_trio.distribution._connections import peers
-from barnacle_trio.distribution._protocol import probes
-from barnacle_trio.distribution._protocol.probes import Timeouts
+from barnacle_trio._beam.connections import peers
+from barnacle_trio._beam.protocol import probes
+from barnacle_trio._beam.protocol.probes import Timeouts
 from barnacle_trio.testing import EventRecorder, MemoryNetwork, ScriptedStrategy
 from tests.support.cluster_history import Fault, History
 

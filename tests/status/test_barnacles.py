@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import DiscoveryError, open_barnacle
-from barnacle_trio._strategy import DiscoveryWarmingUp
+from barnacle_trio._core.strategy import DiscoveryWarmingUp
 from barnacle_trio.testing import HANG, ScriptedStrategy
 from tests.support.memory_pairs import B
 

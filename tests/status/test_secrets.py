@@ -40,7 +40,7 @@ from barnacle_trio import (
     rename,
     supervise,
 )
-from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
+from barnacle_trio._beam.protocol.probes import SERVICE_NAME
 from barnacle_trio.testing import MemoryNetwork
 from tests.blocking.worker import COOKIE, double
 from tests.support import page_client

@@ -18,7 +18,7 @@ from barnacle_trio import (
     open_barnacle,
     remember,
 )
-from barnacle_trio._formatting import hide_url_secrets
+from barnacle_trio._base.formatting import hide_url_secrets
 from barnacle_trio._node.node import runtime_of
 from tests.support.memory_pairs import B
 

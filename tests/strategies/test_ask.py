@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from barnacle_trio import ASK, DiscoveryError, NodeName, dns, dns_srv
-from barnacle_trio._errors import ConfigurationError, PeerUnreachable, RemoteProtocolError
-from barnacle_trio._strategy import discover
+from barnacle_trio._base.errors import ConfigurationError, PeerUnreachable, RemoteProtocolError
+from barnacle_trio._core.strategy import discover
 from barnacle_trio.epmd._wire import NamesResponse
 from barnacle_trio.strategies import _port_mappers
 from barnacle_trio.strategies._port_mappers import NodeNamer

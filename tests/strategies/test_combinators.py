@@ -11,8 +11,9 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import trio
 
-from barnacle_trio import ConfigurationError, DiscoveryError, _strategy
-from barnacle_trio._strategy import LeavingStrategy, ServedStrategy, discover
+from barnacle_trio import ConfigurationError, DiscoveryError
+from barnacle_trio._core import strategy as _strategy
+from barnacle_trio._core.strategy import LeavingStrategy, ServedStrategy, discover
 from barnacle_trio.strategies import epmd, fallback, local_epmd, merge, only, remember, rename
 from tests.support.process import WAIT_TIMEOUT
 from tests.support.strategies import DOWN, LOCAL, A, B, C, Source, ask, outcome, partial_error

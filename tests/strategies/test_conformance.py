@@ -10,7 +10,7 @@ import trio
 from trio.testing import assert_checkpoints
 
 from barnacle_trio import Atom, strategies
-from barnacle_trio._strategy import TRANSPORT
+from barnacle_trio._core.strategy import TRANSPORT
 from barnacle_trio.epmd import open_registration
 from barnacle_trio.testing import FakeTransport, check_strategy
 from tests.support.checkpoints import cancel_at_every_checkpoint

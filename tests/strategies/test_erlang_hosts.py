@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, NodeName, erlang_hosts
-from barnacle_trio._names import check_host
+from barnacle_trio._base.names import check_host
 from barnacle_trio.strategies._files import MAX_BAD_LINES
 from barnacle_trio.strategies._hosts_file import MAX_HOSTS, parse_hosts
 from tests.support.beam import open_beam

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from barnacle_trio import Refreshed, fallback, gossip, merge, open_barnacle, run_once
-from barnacle_trio._errors import ConfigurationError, NodeName
+from barnacle_trio._base.errors import ConfigurationError, NodeName
 from barnacle_trio.cli._run import print_discovered_nodes
 from barnacle_trio.strategies._gossip.group import (
     DEFAULT_GROUP,

@@ -81,7 +81,7 @@ import select
 from functools import partial
 from trio.testing import MockClock, wait_all_tasks_blocked
 from barnacle_trio import NodeName
-from barnacle_trio._strategy import SERVE_MODE, ServeMode
+from barnacle_trio._core.strategy import SERVE_MODE, ServeMode
 
 LOCAL = NodeName(f"{name}@{address}")
 clock = MockClock()

@@ -4,8 +4,8 @@ from collections.abc import Collection
 
 import pytest
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.matching import matcher
+from barnacle_trio._base.matching import matcher
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.strategies._gossip import members as gossip
 from barnacle_trio.strategies._gossip.packets import Packet, PacketError
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from barnacle_trio import DiscoveryError, kubernetes
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.strategies._kubernetes import http, objects, watch
 from barnacle_trio.strategies._kubernetes.access import Access
 from barnacle_trio.strategies._kubernetes.objects import HostRule, Listing, WatchEvent, read_entry

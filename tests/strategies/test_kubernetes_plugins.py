@@ -11,7 +11,7 @@ from textwrap import dedent
 import pytest
 import trio
 
-from barnacle_trio._formatting import shorten
+from barnacle_trio._base.formatting import shorten
 from barnacle_trio.strategies._kubernetes import plugins
 from barnacle_trio.strategies._kubernetes.access import read_kubeconfig
 from barnacle_trio.strategies._kubernetes.plugins import CredentialCache

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio._platform.advice import describe_errno
-from barnacle_trio._util.sockets import close_on_fork
+from barnacle_trio._base.net.sockets import close_on_fork
+from barnacle_trio._base.platform.advice import describe_errno
 from barnacle_trio.strategies._kubernetes import http
 from barnacle_trio.strategies._kubernetes.access import read_kubeconfig
 from barnacle_trio.strategies._kubernetes.proxy import proxy_from_environment, read_proxy

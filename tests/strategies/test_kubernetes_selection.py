@@ -3,7 +3,7 @@
 import pytest
 
 from barnacle_trio import epmd, fallback, kubernetes
-from barnacle_trio._strategy import discover
+from barnacle_trio._core.strategy import discover
 from barnacle_trio.strategies._kubernetes.access import access_reader
 from tests.support.kube_config import config, refused
 from tests.support.kube_fake import SELECTOR, SLICES, open_virtual_kube

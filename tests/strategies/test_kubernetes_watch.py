@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from barnacle_trio import kubernetes
-from barnacle_trio._strategy import ServedStrategy, discover
+from barnacle_trio._core.strategy import ServedStrategy, discover
 from barnacle_trio.strategies._kubernetes import http, objects, watch
 from barnacle_trio.strategies._kubernetes.watch import (
     MAX_RESUME_ATTEMPTS,

@@ -7,7 +7,8 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio import ConfigurationError, DiscoveryError, _strategy
+from barnacle_trio import ConfigurationError, DiscoveryError
+from barnacle_trio._core import strategy as _strategy
 from barnacle_trio.strategies import _files as files
 from barnacle_trio.strategies import node_file
 from barnacle_trio.strategies._files import (

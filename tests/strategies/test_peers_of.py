@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import custom_transport, open_barnacle, open_node, peers_of, run_once
-from barnacle_trio._errors import ConfigurationError, DiscoveryError
+from barnacle_trio._base.errors import ConfigurationError, DiscoveryError
 from barnacle_trio.testing import FakeTransport
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.cluster_lab import connects, open_all, open_nodes

@@ -18,7 +18,7 @@ from barnacle_trio import (
     postgres,
     run_once,
 )
-from barnacle_trio._util.matching import matcher
+from barnacle_trio._base.matching import matcher
 from tests.support.cli_lab import barnacle
 from tests.support.epmd_lab import mute, stand_in
 from tests.support.postgres_server import HOST

@@ -10,7 +10,7 @@ import trio
 import trustme
 
 from barnacle_trio import NodeDown, Refreshed, RefreshFailed, open_barnacle, postgres
-from barnacle_trio._errors import DiscoveryError
+from barnacle_trio._base.errors import DiscoveryError
 from barnacle_trio.testing import EventRecorder, MemoryNetwork
 from tests.support.epmd_lab import mute, says, stand_in
 from tests.support.ports import free_port

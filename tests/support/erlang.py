@@ -25,10 +25,9 @@ EXTRA_PATH = "EXTRA_ERL_PATH"
 
 EXTRA_TESTS = (
     "tests/cli/test_doctor.py",
-    "tests/distribution/",
+    "tests/beam/",
     "tests/epmd/",
     "tests/etf/",
-    "tests/global/",
     "tests/pubsub/",
 )
 """The id prefixes of the tests of OTP's own protocols, which run with every release.

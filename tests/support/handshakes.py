@@ -7,10 +7,10 @@ import types
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._connections import handshake
-from barnacle_trio.distribution._connections.challenges import ChallengeRegistry
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, Flag
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections import handshake
+from barnacle_trio._beam.connections.challenges import ChallengeRegistry
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, Flag
 
 COOKIE = b"a cookie of some length"
 FLAGS = int(OUR_FLAGS | Flag.PUBLISHED)

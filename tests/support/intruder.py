@@ -6,14 +6,9 @@ from functools import partial
 import trio
 
 from barnacle_trio import Atom, Pid, Reference, open_node
-from barnacle_trio.distribution._connections.challenges import digest
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import (
-    UNFRAGMENTED_FLAGS,
-    Flag,
-    FrameDecoder,
-    frame,
-)
+from barnacle_trio._beam.connections.challenges import digest
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import UNFRAGMENTED_FLAGS, Flag, FrameDecoder, frame
 from barnacle_trio.epmd import lookup
 from tests.support.beam import COOKIE, unique
 from tests.support.handshakes import challenge_in, name_message, reply_message, status

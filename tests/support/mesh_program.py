@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 import trio
 
 from barnacle_trio import FixedPort, NodeName, open_barnacle, open_node
-from barnacle_trio._strategy import discover
+from barnacle_trio._core.strategy import discover
 
 COOKIE = "a_cookie_for_this_test"
 

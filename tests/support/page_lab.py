@@ -22,13 +22,13 @@ from barnacle_trio import (
     ChildSpec,
     DiscoveryError,
     FixedPort,
-    _crashes,
     merge,
     open_barnacle,
     open_node,
     remote,
     supervise,
 )
+from barnacle_trio._core.supervision import crashes as _crashes
 from barnacle_trio.page import serve_page
 from tests.support.programs import require_program
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import trio
 
 from barnacle_trio import NodeName, dns
-from barnacle_trio._strategy import discover
+from barnacle_trio._core.strategy import discover
 from tests.support.dns_server import open_dns_server
 
 ETC = Path("/etc")

@@ -2,7 +2,7 @@
 
 Tests are short by default. To run the long versions:
 
-    BARNACLE_TRIO_LONG=1 python -m pytest tests/distribution/processes/test_long.py
+    BARNACLE_TRIO_LONG=1 python -m pytest tests/beam/processes/test_long.py
 """
 
 import gc

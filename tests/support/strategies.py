@@ -7,7 +7,7 @@ from functools import partial
 import trio
 
 from barnacle_trio import DiscoveryError, NodeName
-from barnacle_trio._strategy import ServedStrategy, discover
+from barnacle_trio._core.strategy import ServedStrategy, discover
 from tests.support.process import WAIT_TIMEOUT
 
 LOCAL = NodeName("my_app@10.0.0.1")

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from barnacle_trio import TlsOptions, open_node
-from barnacle_trio.distribution._connections import connection
+from barnacle_trio._beam.connections import connection
 from barnacle_trio.epmd import lookup
 from tests.support.beam import COOKIE, unique
 

@@ -4,7 +4,7 @@ import pytest
 
 from barnacle_trio import ProcessDown, current_node, remote
 from barnacle_trio.testing import open_client
-from tests.remote.shop import CALLER, open_cluster
+from tests.calls.remote.shop import CALLER, open_cluster
 
 
 @remote

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import epmd, open_barnacle, remember
-from barnacle_trio._util.workarounds import mock_clock
+from barnacle_trio._base.workarounds import mock_clock
 from barnacle_trio.strategies import _remember
 from barnacle_trio.testing import open_memory_nodes
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from trio.testing import wait_all_tasks_blocked
 
-from barnacle_trio._node.status import HISTORY_LENGTH, StatusCollector
+from barnacle_trio._node.monitoring.status import HISTORY_LENGTH, StatusCollector
 from barnacle_trio.testing import open_memory_nodes
 from tests.blocking.programs import require_modules
 from tests.support.ports import free_port

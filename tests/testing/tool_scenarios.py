@@ -161,8 +161,8 @@ def logfire_metrics():
 
 
 def mixes_bytes_and_text():
+    from barnacle_trio._base.formatting import shorten
     from barnacle_trio._conversion.api import from_command_line
-    from barnacle_trio._formatting import shorten
 
     point = make_dataclass("Point", [("x", int)])
     assert from_command_line('{"x": 1}', point) == barnacle_trio.from_term({b"x": 1}, point)

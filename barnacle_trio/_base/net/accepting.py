@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from barnacle_trio._platform.advice import HOST_FILE_LIMIT, TOO_MANY_FILES
+from barnacle_trio._base.platform.advice import HOST_FILE_LIMIT, TOO_MANY_FILES
 from .sockets import close_on_fork
 
 # After this many connections in a row, other tasks get to run.

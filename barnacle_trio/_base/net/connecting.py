@@ -11,9 +11,9 @@ from typing import TypeAlias
 
 import trio
 
-from barnacle_trio._platform.advice import add_description
-from barnacle_trio._platform.sockets import CONNECT_RETRY_INTERVAL
-from .background import open_background
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.platform.advice import add_description
+from barnacle_trio._base.platform.sockets import CONNECT_RETRY_INTERVAL
 from .sockets import close_on_fork, family_of, is_loopback
 
 # Seconds between the connection attempts to several addresses of one host (RFC 8305).

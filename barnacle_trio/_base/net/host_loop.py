@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 from outcome import Error, Outcome, Value
 
-from barnacle_trio._platform.sockets import read_socket
+from barnacle_trio._base.platform.sockets import read_socket
 
 if TYPE_CHECKING:
     import asyncio

@@ -16,16 +16,16 @@ from weakref import WeakSet
 
 import trio
 
-from barnacle_trio._platform.advice import describe_errno
-from barnacle_trio._platform.interfaces import external_addresses
-from barnacle_trio._platform.listeners import (
+from barnacle_trio._base.platform.advice import describe_errno
+from barnacle_trio._base.platform.interfaces import external_addresses
+from barnacle_trio._base.platform.listeners import (
     LISTENERS_CAN_OVERLAP,
     allow_wildcard_beside,
     ignore_old_connections,
     would_overlap,
 )
-from barnacle_trio._platform.processes import after_fork_in_child
-from .validation import parse_address
+from barnacle_trio._base.platform.processes import after_fork_in_child
+from barnacle_trio._base.validation import parse_address
 
 
 class _HasDescriptor(Protocol):

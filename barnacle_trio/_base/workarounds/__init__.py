@@ -34,7 +34,7 @@ Another is in `cli._lifespan`, with tests in cli/test_serve_lifespan.py: it comp
 ``Cancelled.source`` with ``"nursery"``, which Trio does not document.
 
 `_execution.shared_tasks` assigns ``Task.context`` of a running Trio task, and needs Trio to use the
-new context from the next step on. Its tests are in remote/test_propagation.py.
+new context from the next step on. Its tests are in calls/remote/test_propagation.py.
 
 `strategies._dns.system` needs dnspython to pass ``timeout`` and ``max_size`` to ``async_query`` as
 keywords. Its tests are in strategies/test_dns_system.py.

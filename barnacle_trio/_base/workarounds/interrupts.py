@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from types import TracebackType
 
-from barnacle_trio._errors import leaf_exceptions
+from barnacle_trio._base.errors import leaf_exceptions
 
 # These modules raise an interrupt again after they have taken it out of a group.
-_RERAISING_MODULES = ("barnacle_trio._util.background", "barnacle_trio._execution.disposable_task")
+_RERAISING_MODULES = ("barnacle_trio._base.background", "barnacle_trio._execution.disposable_task")
 _INTERNAL_PACKAGES = ("trio", "barnacle_trio", "contextlib")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from barnacle_trio._util.callables import function_name
+from barnacle_trio._base.callables import function_name
 
 # How Trio, sniffio and AnyIO report that this thread has no event loop.
 _NO_LOOP_MESSAGES = (

@@ -10,10 +10,10 @@ from typing import Literal
 
 import trio
 
-from barnacle_trio._errors import BarnacleError, CookieRejected, PeerUnreachable
-from barnacle_trio._names import NodeName, random_basename
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._protocol.frames import is_beam
+from barnacle_trio._base.errors import BarnacleError, CookieRejected, PeerUnreachable
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName, random_basename
+from barnacle_trio._beam.protocol.frames import is_beam
 from .challenges import GuessLimiter
 from .connection import Connection
 from .dial import Dialler, make_handshake_channel

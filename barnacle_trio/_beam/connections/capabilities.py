@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from barnacle_trio.distribution._protocol.frames import Flag, is_beam, is_foreign, supports_monitors
+from barnacle_trio._beam.protocol.frames import Flag, is_beam, is_foreign, supports_monitors
 
 
 class Capabilities:

@@ -27,8 +27,8 @@ import secrets
 from collections import OrderedDict
 from collections.abc import Callable
 
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.rates import TokenBucket
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.rates import TokenBucket
 
 # A challenge is recognised as ours for this many seconds after its handshake has ended.
 CHALLENGE_TTL = 300.0

@@ -10,13 +10,13 @@ from typing import Any, Protocol
 
 import trio
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio._transport import PeerDownReason
-from barnacle_trio._util.host_loop import host_loop, read_via_host_loop
-from barnacle_trio._util.soon import Soon, current_soon
-from barnacle_trio.distribution._protocol.fragments import FRAGMENT_FRAME_SIZE, Reassembly
-from barnacle_trio.distribution._protocol.frames import TICK, Flag, FrameDecoder
-from barnacle_trio.distribution._protocol.probes import Due, FailureDetector
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._base.net.host_loop import host_loop, read_via_host_loop
+from barnacle_trio._base.soon import Soon, current_soon
+from barnacle_trio._beam.protocol.fragments import FRAGMENT_FRAME_SIZE, Reassembly
+from barnacle_trio._beam.protocol.frames import TICK, Flag, FrameDecoder
+from barnacle_trio._beam.protocol.probes import Due, FailureDetector
+from barnacle_trio._core.transport import PeerDownReason
 from barnacle_trio.etf import Atom, Limits, Reference
 from .capabilities import Capabilities
 from .handshake import Identity

@@ -16,12 +16,12 @@ from pathlib import Path
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._names import NodeName
-from barnacle_trio._platform import files
-from barnacle_trio._util.environment import is_quoted
-from barnacle_trio._util.matching import matcher
-from barnacle_trio._util.validation import decode_text, wrap_file_errors
+from barnacle_trio._base.environment import is_quoted
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.matching import matcher
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.platform import files
+from barnacle_trio._base.validation import decode_text, wrap_file_errors
 
 logger = logging.getLogger("barnacle_trio.node")
 

@@ -13,8 +13,8 @@ from typing import Literal, TypeAlias
 
 import trio
 
-from barnacle_trio._barnacle.hooks import ExplainTimeout
-from barnacle_trio._errors import (
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import (
     BarnacleError,
     CookieRejected,
     HandshakeRefused,
@@ -22,11 +22,11 @@ from barnacle_trio._errors import (
     WrongNode,
     copy_exception,
 )
-from barnacle_trio._names import NodeName, check_host
-from barnacle_trio._transport import PeerChange, PeerDown
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.dial_progress import DialProgress, DialStep
-from barnacle_trio.distribution._protocol.frames import is_foreign
+from barnacle_trio._base.names import NodeName, check_host
+from barnacle_trio._base.net.dial_progress import DialProgress, DialStep
+from barnacle_trio._beam.protocol.frames import is_foreign
+from barnacle_trio._core.loop.hooks import ExplainTimeout
+from barnacle_trio._core.transport import PeerChange, PeerDown
 from .challenges import UNANSWERED_DIGEST_BURST, UNANSWERED_DIGEST_INTERVAL, KeyedRateLimiter
 from .connection import Connection
 from .handshake import HandshakeChannel, HandshakeNok, HandshakeResult, initiate_handshake

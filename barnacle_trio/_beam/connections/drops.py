@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 import trio
 
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import frame
-from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import frame
+from barnacle_trio._beam.protocol.probes import SERVICE_NAME
 from barnacle_trio.etf import Atom, Pid
 from .connection import Connection
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from barnacle_trio._util.erlang_escapes import unescape
+from barnacle_trio._base.erlang_escapes import unescape
 from barnacle_trio.etf import Atom
 
 MAX_TERM_DEPTH = 30

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple, TypeAlias
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.errors import (
     ConnectError,
     CookieRejected,
     HandshakeRefused,
@@ -26,9 +26,9 @@ from barnacle_trio._errors import (
     RemoteProtocolError,
     WrongNode,
 )
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName, make_creation, random_basename
-from barnacle_trio.distribution._protocol.frames import Flag, agreed_flags, missing_flags
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName, make_creation, random_basename
+from barnacle_trio._beam.protocol.frames import Flag, agreed_flags, missing_flags
 from .challenges import ChallengeRegistry, digest, digest_matches
 
 MAX_MESSAGE = 1024  # bytes; the longest valid handshake message has 274

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from barnacle_trio.distribution._protocol.probes import PROBE_AFTER
+from barnacle_trio._beam.protocol.probes import PROBE_AFTER
 
 # A peer is slow if its last reply to a probe took longer than this many seconds.
 SLOW_REPLY_SECONDS = 1.0

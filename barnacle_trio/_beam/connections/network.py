@@ -10,8 +10,9 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 import trio
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._platform.sockets import (
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.net.host_loop import read_nowait
+from barnacle_trio._base.platform.sockets import (
     Write,
     tcp_info,
     unacked_bytes,
@@ -19,7 +20,6 @@ from barnacle_trio._platform.sockets import (
     write_socket,
     write_socket_chunks,
 )
-from barnacle_trio._util.host_loop import read_nowait
 
 # Handles an accepted stream, and closes it afterwards.
 Accept: TypeAlias = Callable[[trio.abc.Stream], Awaitable[None]]

@@ -13,13 +13,12 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import trio
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._transport import PeerChange, PeerDown, PeerDownReason, PeerUp, call_subscriber
-from barnacle_trio._util.anonymous_names import is_client_name
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.values import SettableValue
-from barnacle_trio.distribution._protocol.control import Identifiers
-from barnacle_trio.distribution._protocol.frames import (
+from barnacle_trio._base.anonymous_names import is_client_name
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.values import SettableValue
+from barnacle_trio._beam.protocol.control import Identifiers
+from barnacle_trio._beam.protocol.frames import (
     OUR_FLAGS,
     Flag,
     describe_node_kind,
@@ -27,13 +26,20 @@ from barnacle_trio.distribution._protocol.frames import (
     is_beam,
     is_foreign,
 )
-from barnacle_trio.distribution._protocol.probes import (
+from barnacle_trio._beam.protocol.probes import (
     PROBE_AFTER,
     DetectorClock,
     Due,
     FailureDetector,
     NetKernel,
     Timeouts,
+)
+from barnacle_trio._core.transport import (
+    PeerChange,
+    PeerDown,
+    PeerDownReason,
+    PeerUp,
+    call_subscriber,
 )
 from barnacle_trio.etf import Limits
 from barnacle_trio.etf._errors import DEFAULT_LIMITS

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import trio
 
-from barnacle_trio._platform.retransmission import (
+from barnacle_trio._base.platform.retransmission import (
     SenderState,
     cap_retransmission_delay,
     max_retransmission_delay,

@@ -8,13 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from barnacle_trio.distribution._protocol.fragments import (
-    FRAGMENT_SIZE,
-    Item,
-    Lanes,
-    Parties,
-    Transfer,
-)
+from barnacle_trio._beam.protocol.fragments import FRAGMENT_SIZE, Item, Lanes, Parties, Transfer
 from barnacle_trio.etf._encode import EncodedParts
 
 # The approximate number of bytes in one write.

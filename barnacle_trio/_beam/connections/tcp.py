@@ -11,24 +11,22 @@ from functools import partial
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import (
     BarnacleError,
     ConfigurationError,
     HandshakeRefused,
     NodeCrashed,
     PeerUnreachable,
 )
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName, make_creation
-from barnacle_trio._platform.advice import FORBIDDEN_PORT, LIST_LISTENERS
-from barnacle_trio._platform.sockets import CONNECT_RETRY_INTERVAL
-from barnacle_trio._util.accepting import AcceptErrorLog, close_listener, serve_listener
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.connecting import connect_to_any, race
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.dial_progress import DialStep, begin_step
-from barnacle_trio._util.drain_mark import is_marked_draining, mark_draining
-from barnacle_trio._util.sockets import (
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName, make_creation
+from barnacle_trio._base.net.accepting import AcceptErrorLog, close_listener, serve_listener
+from barnacle_trio._base.net.connecting import connect_to_any, race
+from barnacle_trio._base.net.dial_progress import DialStep, begin_step
+from barnacle_trio._base.net.drain_mark import is_marked_draining, mark_draining
+from barnacle_trio._base.net.sockets import (
     DRAIN_POLL_SECONDS,
     DRAIN_WAIT_TIMEOUT,
     LOOPBACK,
@@ -42,6 +40,8 @@ from barnacle_trio._util.sockets import (
     resolve_host,
     reusing_addresses,
 )
+from barnacle_trio._base.platform.advice import FORBIDDEN_PORT, LIST_LISTENERS
+from barnacle_trio._base.platform.sockets import CONNECT_RETRY_INTERVAL
 from barnacle_trio.epmd import Epmd, PortMapper
 from .network import Accept, PortMapperKind, endpoints
 

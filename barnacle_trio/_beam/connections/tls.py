@@ -15,16 +15,16 @@ from typing import Any, NamedTuple, TypeAlias
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.environment import is_quoted
+from barnacle_trio._base.errors import (
     BarnacleError,
     ConfigurationError,
     HandshakeRefused,
     PeerUnreachable,
 )
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.dial_progress import DialStep, begin_step
-from barnacle_trio._util.environment import is_quoted
-from barnacle_trio._util.validation import wrap_file_errors
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.net.dial_progress import DialStep, begin_step
+from barnacle_trio._base.validation import wrap_file_errors
 from .network import Accept, Network, PortMapperKind, remote_port
 from .tls_expiry import Validity, expiry_warning, read_validities
 from .tls_options import FilePath, TlsOptions

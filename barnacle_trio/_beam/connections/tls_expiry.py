@@ -12,7 +12,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from barnacle_trio._util.validation import wrap_file_errors
+from barnacle_trio._base.validation import wrap_file_errors
 from .tls_options import FilePath, TlsOptions
 
 # The warning starts this long before the end, or at this fraction of the lifetime if that is less.

@@ -9,9 +9,9 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import shorten
-from barnacle_trio._util.validation import decode_text, wrap_file_errors
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.validation import decode_text, wrap_file_errors
 from barnacle_trio.etf import Atom
 from .erlang_terms import parse_terms
 from .tls_options import NameCheck, TlsOptions

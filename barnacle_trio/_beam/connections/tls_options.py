@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import as_text
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.callables import check_predicate, function_name, redacted_repr
-from barnacle_trio._util.validation import check_choice
+from barnacle_trio._base.callables import check_predicate, function_name, redacted_repr
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import as_text
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import check_choice
 
 NameCheck: TypeAlias = Literal["host", "any"] | Callable[[NodeName, Mapping[str, Any]], bool]
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import trio
 
-from barnacle_trio._platform.sockets import Write, write_socket
+from barnacle_trio._base.platform.sockets import Write, write_socket
 from .network import SocketWriter
 
 MAX_RECORD_BYTES = 16 * 1024  # of plain text (RFC 8446, section 5.1)

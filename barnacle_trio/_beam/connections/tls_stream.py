@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any, cast
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.callables import as_bool
+from barnacle_trio._base.errors import (
     BarnacleError,
     ConfigurationError,
     HandshakeRefused,
     PeerUnreachable,
     RemoteProtocolError,
 )
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._platform.sockets import RESET_DISCARDS_DATA
-from barnacle_trio._util.callables import as_bool
-from barnacle_trio._util.sockets import is_literal
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.net.sockets import is_literal
+from barnacle_trio._base.platform.sockets import RESET_DISCARDS_DATA
 from .tls_records import TlsRecords
 
 if TYPE_CHECKING:

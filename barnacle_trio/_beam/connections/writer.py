@@ -10,11 +10,11 @@ from time import perf_counter
 
 import trio
 
-from barnacle_trio._platform.sockets import Write
-from barnacle_trio._transport import PeerDownReason
-from barnacle_trio.distribution._protocol.fragments import FRAGMENT_SIZE, Parties
-from barnacle_trio.distribution._protocol.frames import TICK
-from barnacle_trio.distribution._protocol.probes import FailureDetector
+from barnacle_trio._base.platform.sockets import Write
+from barnacle_trio._beam.protocol.fragments import FRAGMENT_SIZE, Parties
+from barnacle_trio._beam.protocol.frames import TICK
+from barnacle_trio._beam.protocol.probes import FailureDetector
+from barnacle_trio._core.transport import PeerDownReason
 from barnacle_trio.etf._encode import EncodedParts
 from .network import SocketWriter
 from .on_demand import TaskOnDemand
@@ -41,7 +41,7 @@ class Writer:
     The task is started on demand, because most connections in a large cluster never need it.
 
     The program's own messages are *tracked*, unlike calls and the library's signals: the writer
-    knows whether the peer's host has them. See `_node/delivery.py`.
+    knows whether the peer's host has them. See `_node/leaving/delivery.py`.
 
     Args:
       stream: the stream to the peer.

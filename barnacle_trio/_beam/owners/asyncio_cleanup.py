@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import trio
 
-from barnacle_trio._util.user_code import is_cancelled_asyncio_task, let_drain_return
+from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_drain_return
 
 # Seconds between two checks of the cancelled tasks. asyncio does not report that a cancellation was
 # withdrawn, as it is when the block catches its own timeout.

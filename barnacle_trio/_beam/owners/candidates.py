@@ -17,8 +17,8 @@ from functools import cache
 from itertools import chain, islice
 from typing import Any
 
-from barnacle_trio._barnacle.joining import Joining
-from barnacle_trio._formatting import one_line, safe_repr
+from barnacle_trio._base.formatting import one_line, safe_repr
+from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._status.conditions import error_text
 from barnacle_trio._status.model import (
     MAX_LISTED_SINGLETONS,

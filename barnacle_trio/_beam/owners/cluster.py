@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._names import NodeName
-from barnacle_trio._transport import PeerDown
-from barnacle_trio._util.values import SettableValue
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes.exposed import Functions
-from barnacle_trio.distribution._processes.node_services import NodeServices
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import reply_to
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.values import SettableValue
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.processes.exposed import Functions
+from barnacle_trio._beam.processes.node_services import NodeServices
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import reply_to
+from barnacle_trio._core.transport import PeerDown
 from barnacle_trio.etf import Atom, Pid
 from . import messages
 from .lock_protocol import GLOBAL_NAME_SERVER

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, TypeAlias
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.rates import backoff
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.rates import backoff
 from barnacle_trio.etf import Atom, Pid
 from barnacle_trio.etf._encode import canonical
 

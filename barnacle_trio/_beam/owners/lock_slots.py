@@ -8,8 +8,8 @@ from typing import Protocol, TypeAlias
 
 import trio
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.logs import RateLimitedLogger
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
 
 logger = logging.getLogger("barnacle_trio.messages")
 

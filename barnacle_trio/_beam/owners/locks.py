@@ -15,21 +15,21 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from barnacle_trio._barnacle.joining import Joining
-from barnacle_trio._errors import ConfigurationError, PeerUnreachable, ProcessExit
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.task_context import held_locks, is_serving_peer
-from barnacle_trio._util.user_code import calling_task, is_cancelled_asyncio_task
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._connections.peers import PeerTable
-from barnacle_trio.distribution._processes.inbox import Inbox
-from barnacle_trio.distribution._processes.messaging import Messaging
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import GEN_CALL
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import ConfigurationError, PeerUnreachable, ProcessExit
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.task_context import held_locks, is_serving_peer
+from barnacle_trio._base.user_code import calling_task, is_cancelled_asyncio_task
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.peers import PeerTable
+from barnacle_trio._beam.processes.inbox import Inbox
+from barnacle_trio._beam.processes.messaging import Messaging
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import GEN_CALL
+from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio.etf import Atom, EncodeError, Pid, Reference, decode, encode
 from .asyncio_cleanup import cancel_once
 from .lock_protocol import (

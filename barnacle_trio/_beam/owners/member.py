@@ -10,13 +10,13 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio._names import NodeName
-from barnacle_trio._transport import PeerDown
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.values import SettableValue
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.values import SettableValue
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._core.transport import PeerDown
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from . import messages
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, term_key

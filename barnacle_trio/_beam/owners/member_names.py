@@ -12,11 +12,11 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._barnacle.joining import Joining
-from barnacle_trio._errors import ConfigurationError, PeerUnreachable
-from barnacle_trio._names import NodeName, parse_name
-from barnacle_trio.distribution._processes.exposed import Functions
-from barnacle_trio.distribution._processes.mailbox import Process
+from barnacle_trio._base.errors import ConfigurationError, PeerUnreachable
+from barnacle_trio._base.names import NodeName, parse_name
+from barnacle_trio._beam.processes.exposed import Functions
+from barnacle_trio._beam.processes.mailbox import Process
+from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio.etf import Atom, EncodeError, Pid, decode, encode
 from . import messages
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, Key

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Protocol
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.etf import Pid
 from .lock_protocol import retry_delay
 from .messages import (

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName, parse_name
-from barnacle_trio.distribution._protocol.control import GEN_CAST
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.names import NodeName, parse_name
+from barnacle_trio._beam.protocol.control import GEN_CAST
 from barnacle_trio.etf import Atom, Export, Fun, Limits, Pid
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._encode import encode_bare, encode_list_of

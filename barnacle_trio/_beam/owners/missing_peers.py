@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import trio
 
-from barnacle_trio._barnacle.joining import JOIN_DIAL_TIMEOUT
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._core.loop.joining import JOIN_DIAL_TIMEOUT
 
 
 class MissingPeers:

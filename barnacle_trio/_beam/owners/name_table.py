@@ -10,13 +10,13 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from barnacle_trio._errors import RemoteError
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName, parse_name
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._processes.inbox import KILL
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._base.errors import RemoteError
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName, parse_name
+from barnacle_trio._beam.processes.inbox import KILL
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf import Atom, EncodeError, Export, Pid, Reference
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._encode import canonical, encode_list_of

@@ -9,23 +9,23 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 
-from barnacle_trio._barnacle.joining import BRIEF_TIMEOUT, Joining
-from barnacle_trio._errors import (
+from barnacle_trio._base.errors import (
     ConfigurationError,
     ConnectError,
     PeerUnreachable,
     ProcessDown,
     RemoteError,
 )
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
-from barnacle_trio._transport import PeerDown
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes.links import NOCONNECTION, NOPROC
-from barnacle_trio.distribution._processes.mailbox import Process
-from barnacle_trio.distribution._processes.rpc import ERPC
-from barnacle_trio.distribution._processes.signals import GlobalName
-from barnacle_trio.distribution._protocol.frames import Flag
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.processes.links import NOCONNECTION, NOPROC
+from barnacle_trio._beam.processes.mailbox import Process
+from barnacle_trio._beam.processes.rpc import ERPC
+from barnacle_trio._beam.processes.signals import GlobalName
+from barnacle_trio._beam.protocol.frames import Flag
+from barnacle_trio._core.loop.joining import BRIEF_TIMEOUT, Joining
+from barnacle_trio._core.transport import PeerDown
 from barnacle_trio.etf import Atom, Pid, Reference, decode, encode
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, Key, term_key
 from .locks import NodeContext

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 import trio
 
-from barnacle_trio._errors import PeerUnreachable
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.rates import backoff
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import PeerUnreachable
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.rates import backoff
 from barnacle_trio.etf import Atom
 from .locks import NodeContext
 from .merging import MergeCoordinator

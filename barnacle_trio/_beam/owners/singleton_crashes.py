@@ -13,19 +13,19 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._crashes import (
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.formatting import one_line
+from barnacle_trio._beam.processes.inbox import NORMAL
+from barnacle_trio._core.supervision.crashes import (
     MAX_REPORTED_TASKS,
     CrashStreak,
     TaskName,
     describe_outcome,
     program_crashes,
 )
+from barnacle_trio._core.supervision.restarts import is_cancelled
+from barnacle_trio._core.supervision.supervised import record_standby
 from barnacle_trio._execution.failure import PYTHON_ERROR
-from barnacle_trio._formatting import one_line
-from barnacle_trio._restarts import is_cancelled
-from barnacle_trio._supervised import record_standby
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio.distribution._processes.inbox import NORMAL
 
 
 class SingletonCrashes:

@@ -11,7 +11,9 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.callables import async_callable_problem, function_name
+from barnacle_trio._base.errors import (
     BarnacleError,
     ConfigurationError,
     ConnectError,
@@ -19,16 +21,14 @@ from barnacle_trio._errors import (
     ProcessExit,
     RemoteError,
 )
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.callables import async_callable_problem, function_name
-from barnacle_trio._util.logs import LogLimiter, RateLimitedLogger
-from barnacle_trio._util.user_code import log_cleanup_errors
-from barnacle_trio._util.validation import check_count
-from barnacle_trio.distribution._processes.gen_server import GenServer
-from barnacle_trio.distribution._processes.inbox import Down, Inbox
-from barnacle_trio.distribution._processes.links import NOCONNECTION
-from barnacle_trio.distribution._processes.mailbox import Process
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import LogLimiter, RateLimitedLogger
+from barnacle_trio._base.user_code import log_cleanup_errors
+from barnacle_trio._base.validation import check_count
+from barnacle_trio._beam.processes.gen_server import GenServer
+from barnacle_trio._beam.processes.inbox import Down, Inbox
+from barnacle_trio._beam.processes.links import NOCONNECTION
+from barnacle_trio._beam.processes.mailbox import Process
 from barnacle_trio.etf import Atom
 from .candidates import Candidate, Candidates, create_candidate, singleton_label
 from .lock_protocol import retry_delay

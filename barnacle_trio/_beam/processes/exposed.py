@@ -17,18 +17,18 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError, printable
+from barnacle_trio._base.callables import callable_problem, redacted_repr, signature_of
+from barnacle_trio._base.errors import ConfigurationError, printable
+from barnacle_trio._base.formatting import safe_repr, shorten
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.task_context import is_serving_peer
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import NOTSUP, restore_atom
 from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import PYTHON_ERROR, Failure
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.callables import callable_problem, redacted_repr, signature_of
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.task_context import is_serving_peer
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import NOTSUP, restore_atom
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded

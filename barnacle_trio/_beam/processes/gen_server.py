@@ -14,7 +14,21 @@ from weakref import WeakSet
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError, ProcessExit
+from barnacle_trio._base.callables import (
+    accepts_one_argument,
+    async_callable_problem,
+    callable_problem,
+    redacted_repr,
+)
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import ConfigurationError, ProcessExit
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.logs import CRASH_INTERVAL, CrashLimiter, LogLimiter, RateLimitedLogger
+from barnacle_trio._base.task_context import is_serving_peer
+from barnacle_trio._base.validation import check_count
+from barnacle_trio._beam.protocol.control import GEN_CALL, reference_from_tag
+from barnacle_trio._beam.protocol.system import system_reply, unknown_request
+from barnacle_trio._core.supervision.restarts import RestartPolicy, RestartTracker
 from barnacle_trio._execution.containment import call_contained
 from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio._execution.executor import Executor
@@ -22,20 +36,6 @@ from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.shared_tasks import TIME_SLICE, SharedTasks, start_eagerly
 from barnacle_trio._execution.thread_pool import DedicatedThread
-from barnacle_trio._formatting import shorten
-from barnacle_trio._restarts import RestartPolicy, RestartTracker
-from barnacle_trio._util.callables import (
-    accepts_one_argument,
-    async_callable_problem,
-    callable_problem,
-    redacted_repr,
-)
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.logs import CRASH_INTERVAL, CrashLimiter, LogLimiter, RateLimitedLogger
-from barnacle_trio._util.task_context import is_serving_peer
-from barnacle_trio._util.validation import check_count
-from barnacle_trio.distribution._protocol.control import GEN_CALL, reference_from_tag
-from barnacle_trio.distribution._protocol.system import system_reply, unknown_request
 from barnacle_trio.etf import Atom, EncodeError, Pid, Reference
 from .inbox import MAX_MAILBOX, NORMAL, Inbox, NodeLeft
 from .mailbox import Process

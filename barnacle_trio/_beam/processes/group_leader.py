@@ -16,10 +16,10 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.rates import TokenBucket
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.rates import TokenBucket
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf import Atom, ImproperList, Pid
 from .router import Processes
 

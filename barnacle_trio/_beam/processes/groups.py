@@ -23,12 +23,12 @@ from weakref import WeakSet, WeakValueDictionary
 
 import trio
 
-from barnacle_trio._dataclasses import pickle_by_name
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.home_thread import HomeThread
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._protocol import control, pg
+from barnacle_trio._base.dataclasses import pickle_by_name
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.home_thread import HomeThread
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.protocol import control, pg
 from barnacle_trio.etf import Atom, EncodeError, Pid, Reference
 from .inbox import Inbox
 from .router import Processes

@@ -12,10 +12,10 @@ from typing import Any, TypeAlias
 import outcome
 import trio
 
-from barnacle_trio._dataclasses import pickle_by_name
-from barnacle_trio._errors import ProcessExit
-from barnacle_trio._util.callables import as_bool
-from barnacle_trio._util.logs import RateLimitedLogger
+from barnacle_trio._base.callables import as_bool
+from barnacle_trio._base.dataclasses import pickle_by_name
+from barnacle_trio._base.errors import ProcessExit
+from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio.etf import Atom, Pid, Reference
 
 logger = logging.getLogger("barnacle_trio.messages")

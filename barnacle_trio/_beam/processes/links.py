@@ -6,9 +6,9 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf import Atom, Pid
 from .inbox import KILL, KILLED, NORMAL, Exit, Inbox
 from .signals import SYSTEM_LIMIT, Signals

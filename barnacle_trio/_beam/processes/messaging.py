@@ -9,14 +9,14 @@ from typing import Any
 import outcome
 import trio
 
-from barnacle_trio._errors import ConnectError, PeerUnreachable, ProcessDown, ProcessExit
+from barnacle_trio._base.errors import ConnectError, PeerUnreachable, ProcessDown, ProcessExit
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import check_count
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import ALIAS, GEN_CALL, reply_to
+from barnacle_trio._beam.protocol.frames import supports_aliases
 from barnacle_trio._execution.failure import Failure
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.validation import check_count
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import ALIAS, GEN_CALL, reply_to
-from barnacle_trio.distribution._protocol.frames import supports_aliases
 from barnacle_trio.etf import (
     Atom,
     DecodeError,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias
 
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import Identifiers
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import Identifiers
 from barnacle_trio.etf import Atom, Pid, Reference, encode
 from barnacle_trio.etf._decode import decode_bare
 from .inbox import Down, Inbox

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._connections.peers import PeerTable
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import NOTSUP, reply_to
-from barnacle_trio.distribution._protocol.frames import frame
-from barnacle_trio.distribution._protocol.probes import NET_KERNEL, SERVICE_NAME, NetKernel
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.peers import PeerTable
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import NOTSUP, reply_to
+from barnacle_trio._beam.protocol.frames import frame
+from barnacle_trio._beam.protocol.probes import NET_KERNEL, SERVICE_NAME, NetKernel
 from barnacle_trio.etf import Atom, Pid
 from .exposed import CallRefused, CallRequest, Exposed
 from .links import NOCONNECTION

@@ -9,7 +9,7 @@ from typing import Any
 import outcome
 import trio
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 
 
 class PendingReply:

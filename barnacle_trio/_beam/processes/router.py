@@ -12,17 +12,17 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from barnacle_trio._errors import CLOSED_BY_US_HINT, ConfigurationError
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import CLOSED_BY_US_HINT, ConfigurationError
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.home_thread import HomeThread
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.drops import FULL, TOO_LARGE
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import GEN_CALL, NOTSUP, Identifiers
+from barnacle_trio._beam.protocol.fragments import is_fragment
 from barnacle_trio._status.model import JobState
-from barnacle_trio._util.home_thread import HomeThread
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._connections.drops import FULL, TOO_LARGE
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import GEN_CALL, NOTSUP, Identifiers
-from barnacle_trio.distribution._protocol.fragments import is_fragment
 from barnacle_trio.etf import Atom, Limits, Pid, Reference
 from .active_calls import ActiveCalls
 from .inbox import NORMAL, Exit, Inbox

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple, TypeAlias
 import trio
 from outcome import Error, Outcome, Value
 
-from barnacle_trio._errors import ProcessDown, RemoteError
+from barnacle_trio._base.errors import ProcessDown, RemoteError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import NOTSUP
+from barnacle_trio._beam.protocol.frames import Flag
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._execution.stacks import details_entry, from_stack, to_stack
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import NOTSUP
-from barnacle_trio.distribution._protocol.frames import Flag
 from barnacle_trio.etf import Atom, Pid
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._encode import encode_bare, pre_encode

@@ -11,17 +11,17 @@ from typing import Any, TypeAlias, TypeVar
 
 import trio
 
-from barnacle_trio._dataclasses import pickle_by_name
-from barnacle_trio._errors import ConnectError, PeerUnreachable, RemoteProtocolError
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.containers import BoundedDict
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._connections.dial import Dialler
-from barnacle_trio.distribution._connections.peers import AutoConnect, PeerTable
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.fragments import Parties
-from barnacle_trio.distribution._protocol.frames import UNFRAGMENTED_FLAGS, frame
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.dataclasses import pickle_by_name
+from barnacle_trio._base.errors import ConnectError, PeerUnreachable, RemoteProtocolError
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.dial import Dialler
+from barnacle_trio._beam.connections.peers import AutoConnect, PeerTable
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.fragments import Parties
+from barnacle_trio._beam.protocol.frames import UNFRAGMENTED_FLAGS, frame
 from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, Reference
 from barnacle_trio.etf._terms import Encoded
 

@@ -9,8 +9,8 @@ from typing import Any, TypeAlias
 
 import trio
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.logs import RateLimitedLogger
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.etf import Atom, Pid, Reference
 from .inbox import Inbox
 

@@ -11,8 +11,8 @@ from secrets import randbelow
 from struct import Struct
 from typing import Any, NamedTuple, NewType, TypeAlias
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.etf import Atom, DecodeError, ImproperList, Limits, Pid, Reference, decode_prefix
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._encode import EncodedParts, encode_bare, too_large_error

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Any, TypeAlias
 
-from barnacle_trio._errors import RemoteProtocolError
+from barnacle_trio._base.errors import RemoteProtocolError
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._errors import LimitExceeded, TruncatedBinary

@@ -15,7 +15,7 @@ from enum import IntFlag
 from functools import lru_cache
 from typing import TypeVar
 
-from barnacle_trio._errors import RemoteProtocolError
+from barnacle_trio._base.errors import RemoteProtocolError
 
 
 class Flag(IntFlag):

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import auto
 from typing import Any
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from barnacle_trio.etf import Atom, Pid, Reference
 from . import control
 from .control import GEN_CALL, NOTSUP, Identifiers, reply_to

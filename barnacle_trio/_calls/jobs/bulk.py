@@ -12,14 +12,14 @@ from typing import Any, Self, TypeAlias
 
 import trio
 
-from barnacle_trio._execution.disposable_task import run_in_disposable_task
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.home_thread import HomeThread
-from barnacle_trio._util.user_code import (
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.home_thread import HomeThread
+from barnacle_trio._base.user_code import (
     cancelled_at_yield_error,
     close_generator,
     log_cleanup_error,
 )
+from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio.etf import EncodeError
 from .job import Job, Result
 from .pending import PendingJob, RetryPolicy

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from barnacle_trio._errors import CLOSED_BY_US_HINT, ProcessDown, copy_exception
-from barnacle_trio.distribution._connections.peers import ConnectionManager
+from barnacle_trio._base.errors import CLOSED_BY_US_HINT, ProcessDown, copy_exception
+from barnacle_trio._beam.connections.peers import ConnectionManager
 from barnacle_trio.etf import Atom
 from .averages import MovingAverage
 from .avoidance import Avoidance

@@ -15,12 +15,12 @@ from typing import Any, NoReturn
 import outcome
 import trio
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.soon import current_soon
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes.inbox import Down, Inbox
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.soon import current_soon
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.processes.inbox import Down, Inbox
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf import EncodeError, Pid, Reference
 from .protocol import envelope
 

@@ -6,8 +6,8 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from barnacle_trio._errors import copy_exception
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import copy_exception
+from barnacle_trio._base.names import NodeName
 
 Result = TypeVar("Result", default=Any)  # A bare `Job` is a complete annotation.
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol.control import GEN_CALL, reference_from_tag, reply_to
+from barnacle_trio._beam.protocol.system import system_reply, unknown_request
 from barnacle_trio._execution.failure import Failure
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._protocol.control import GEN_CALL, reference_from_tag, reply_to
-from barnacle_trio.distribution._protocol.system import system_reply, unknown_request
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference
 from barnacle_trio.etf._encode import encode_bare
 from . import protocol

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Hashable
 from functools import partial
 
-from barnacle_trio.distribution._connections.peers import ConnectionManager
+from barnacle_trio._beam.connections.peers import ConnectionManager
 from barnacle_trio.etf import Pid
 from .avoidance import Avoidance, is_outlier
 from .pending import WorkerLink

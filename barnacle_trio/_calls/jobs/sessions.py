@@ -10,11 +10,11 @@ from typing import Any, Protocol
 
 import trio
 
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.inbox import Down
+from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
 from barnacle_trio._execution.failure import DETAILS_LIMITS, Failure
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio.distribution._processes.inbox import Down
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, encode
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from threading import get_ident
 
+from barnacle_trio._base.task_context import detach_decimal_context, held_locks
 from barnacle_trio._execution.running import RunningCall, current_call, thread_released
-from barnacle_trio._util.task_context import detach_decimal_context, held_locks
 from .protocol import Level
 from .queue_items import JobRequest
 

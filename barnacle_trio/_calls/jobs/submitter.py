@@ -10,7 +10,7 @@ from typing import Any, Literal, Protocol
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.errors import (
     BarnacleError,
     ConnectError,
     ProcessDown,
@@ -19,17 +19,17 @@ from barnacle_trio._errors import (
     copy_exception,
     printable,
 )
+from barnacle_trio._base.formatting import safe_repr, shorten
+from barnacle_trio._base.logs import LogLimiter
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import check_count, check_timeout
+from barnacle_trio._beam.connections.peers import ConnectionManager
+from barnacle_trio._beam.processes.groups import Scope
+from barnacle_trio._beam.processes.inbox import NORMAL, Down, NodeLeft
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
+from barnacle_trio._calls.unserved import describe_unserved
 from barnacle_trio._execution.failure import Failure, remote_error
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.logs import LogLimiter
-from barnacle_trio._util.unserved import describe_unserved
-from barnacle_trio._util.validation import check_count, check_timeout
-from barnacle_trio.distribution._connections.peers import ConnectionManager
-from barnacle_trio.distribution._processes.groups import Scope
-from barnacle_trio.distribution._processes.inbox import NORMAL, Down, NodeLeft
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference
 from barnacle_trio.etf._encode import encode_bare
 from . import protocol

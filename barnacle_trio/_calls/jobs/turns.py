@@ -8,11 +8,11 @@ from typing import Any, Protocol
 
 import trio
 
+from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._execution.executor import CallSpec, Executor
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.running import RunningCall, RunningCalls
-from barnacle_trio._formatting import safe_repr
 from .protocol import Payload
 from .queue_items import JobRequest, Turn
 from .scheduler import Scheduler

@@ -11,24 +11,24 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError, ProcessExit, printable
+from barnacle_trio._base.callables import callable_problem, redacted_repr
+from barnacle_trio._base.errors import ConfigurationError, ProcessExit, printable
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.task_context import is_serving_peer
+from barnacle_trio._base.validation import check_count
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.inbox import Down, NodeLeft
+from barnacle_trio._beam.processes.links import NOCONNECTION
+from barnacle_trio._beam.processes.messaging import exit_reason
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol.pg import MAX_MEMBERSHIPS
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_executor import ThreadExecutor
 from barnacle_trio._execution.thread_pool import HARD_THREAD_LIMIT, DedicatedThread
-from barnacle_trio._formatting import shorten
-from barnacle_trio._util.callables import callable_problem, redacted_repr
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.task_context import is_serving_peer
-from barnacle_trio._util.validation import check_count
-from barnacle_trio.distribution._processes.groups import Groups
-from barnacle_trio.distribution._processes.inbox import Down, NodeLeft
-from barnacle_trio.distribution._processes.links import NOCONNECTION
-from barnacle_trio.distribution._processes.messaging import exit_reason
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._protocol.pg import MAX_MEMBERSHIPS
 from barnacle_trio.etf import Atom, Limits, Pid, encode
 from . import protocol
 from .backpressure import Backpressure, current_backpressure

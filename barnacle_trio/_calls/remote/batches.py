@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import NoneType
 from typing import Any, TypeAlias
 
+from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._conversion.evaluation import namespace_of
 from barnacle_trio._conversion.hints import union_members
-from barnacle_trio._errors import ConfigurationError
 from .signature import Signature
 
 _SCALARS = (bool, int, float, str, bytes)

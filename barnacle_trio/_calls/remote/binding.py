@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
 
+from barnacle_trio._base.formatting import shorten
 from barnacle_trio._conversion.api import ConversionError
-from barnacle_trio._formatting import shorten
 from .declaration import (
     POSITIONAL_ONLY,
     RETURN,

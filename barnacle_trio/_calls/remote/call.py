@@ -10,14 +10,14 @@ from typing import Any, Self
 
 import trio
 
+from barnacle_trio._base.errors import ConfigurationError, ProcessDown, RemoteError
+from barnacle_trio._calls.jobs.job import Job, Overloaded, take_result
+from barnacle_trio._calls.jobs.pending import PendingJob
+from barnacle_trio._calls.jobs.protocol import Level
+from barnacle_trio._calls.jobs.slots import slot_released, submission_level
+from barnacle_trio._calls.jobs.submitter import Submitter
 from barnacle_trio._conversion.api import ConversionError, within_limits
-from barnacle_trio._errors import ConfigurationError, ProcessDown, RemoteError
 from barnacle_trio._execution.failure import Failure
-from barnacle_trio._jobs.job import Job, Overloaded, take_result
-from barnacle_trio._jobs.pending import PendingJob
-from barnacle_trio._jobs.protocol import Level
-from barnacle_trio._jobs.slots import slot_released, submission_level
-from barnacle_trio._jobs.submitter import Submitter
 from barnacle_trio.etf import DecodeError, EncodeError
 from barnacle_trio.etf._encode import pre_encode
 from .binding import Shape

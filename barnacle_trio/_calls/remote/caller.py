@@ -9,11 +9,11 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import ConnectError
-from barnacle_trio._jobs.protocol import Level
-from barnacle_trio._jobs.slots import submission_level
-from barnacle_trio._jobs.submitter import Submitter
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import ConnectError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._calls.jobs.protocol import Level
+from barnacle_trio._calls.jobs.slots import submission_level
+from barnacle_trio._calls.jobs.submitter import Submitter
 from .directory import Directory, group_of
 from .function import CallOptions, Definition, definition_of, options_of
 from .host import Host

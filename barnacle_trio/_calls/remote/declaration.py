@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
+from barnacle_trio._base.errors import ConfigurationError, printable
+from barnacle_trio._base.forks import cached_property
 from barnacle_trio._conversion.api import Style, term_kinds
-from barnacle_trio._errors import ConfigurationError, printable
-from barnacle_trio._util.forks import cached_property
 from barnacle_trio.etf import Atom, DecodeError, Limits, decode, encode
 from .layouts import Layout, Records, Replacement, describe_records, find_replaced_field
 from .signature import Signature

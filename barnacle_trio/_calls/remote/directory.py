@@ -6,14 +6,14 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from barnacle_trio._errors import ProcessDown
-from barnacle_trio._formatting import shorten
-from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
-from barnacle_trio._jobs.protocol import SCOPE, plain_group
-from barnacle_trio._streams.protocol import draining_group, stream_group
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.unserved import describe_unserved
-from barnacle_trio.distribution._processes.groups import Groups
+from barnacle_trio._base.errors import ProcessDown
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._calls.jobs.job import JobTimeoutError, Overloaded
+from barnacle_trio._calls.jobs.protocol import SCOPE, plain_group
+from barnacle_trio._calls.streams.protocol import draining_group, stream_group
+from barnacle_trio._calls.unserved import describe_unserved
 from barnacle_trio.etf import Atom, Pid
 from .function import CallOptions, Definition
 from .protocol import NAME_PREFIX

@@ -10,10 +10,10 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
+from barnacle_trio._base.errors import ConfigurationError, RemoteError, printable
 from barnacle_trio._conversion.api import Converter, Style, converter_for, within_limits
 from barnacle_trio._conversion.evaluation import Deferred
 from barnacle_trio._conversion.hints import constructor_hints, field_hints, without_metadata
-from barnacle_trio._errors import ConfigurationError, RemoteError, printable
 from barnacle_trio._execution.failure import (
     DETAILS_LIMITS,
     DeclaredError,

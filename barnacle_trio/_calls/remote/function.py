@@ -12,15 +12,15 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
 
+from barnacle_trio._base.callables import function_name, redacted_repr, signature_of
+from barnacle_trio._base.errors import ConfigurationError, printable
+from barnacle_trio._base.forks import cached_property
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import check_choice, check_count, check_timeout
+from barnacle_trio._calls.jobs.pending import RetryPolicy
 from barnacle_trio._conversion.api import Style
 from barnacle_trio._conversion.pydantic_classes import is_pydantic_field
-from barnacle_trio._errors import ConfigurationError, printable
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._jobs.pending import RetryPolicy
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.callables import function_name, redacted_repr, signature_of
-from barnacle_trio._util.forks import cached_property
-from barnacle_trio._util.validation import check_choice, check_count, check_timeout
 from .batches import call_as_batch, check_batchable, check_takes_lists
 from .declaration import Declaration, declare
 from .exceptions import DeclaredExceptions, class_path

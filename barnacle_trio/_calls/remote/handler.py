@@ -14,14 +14,14 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._base.callables import function_name
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.platform.processes import usable_cores
+from barnacle_trio._base.propagation import Registrations
+from barnacle_trio._calls.jobs.slot_gate import SlotGate
 from barnacle_trio._execution.executors import unwrap_in_asyncio
 from barnacle_trio._execution.pickling import PickledFailure
 from barnacle_trio._execution.process_executor import InProcess, in_process
-from barnacle_trio._jobs.slot_gate import SlotGate
-from barnacle_trio._platform.processes import usable_cores
-from barnacle_trio._util.callables import function_name
-from barnacle_trio._util.propagation import Registrations
 from barnacle_trio.etf import Limits
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded

@@ -6,19 +6,19 @@ from typing import Any, Protocol
 
 import trio
 
-from barnacle_trio._barnacle.joining import Joining
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.peers import PeerTable
+from barnacle_trio._beam.processes.exposed import Exposed
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.mailbox import Mailbox
+from barnacle_trio._beam.processes.messaging import Messaging
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.processes.signals import Dest
+from barnacle_trio._calls.jobs.protocol import Level
+from barnacle_trio._calls.jobs.submitter import Submitter
+from barnacle_trio._calls.streams.reader import StreamReader
+from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._execution.executors import Executors
-from barnacle_trio._jobs.protocol import Level
-from barnacle_trio._jobs.submitter import Submitter
-from barnacle_trio._names import NodeName
-from barnacle_trio._streams.reader import StreamReader
-from barnacle_trio.distribution._connections.peers import PeerTable
-from barnacle_trio.distribution._processes.exposed import Exposed
-from barnacle_trio.distribution._processes.groups import Groups
-from barnacle_trio.distribution._processes.mailbox import Mailbox
-from barnacle_trio.distribution._processes.messaging import Messaging
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._processes.signals import Dest
 from barnacle_trio.etf import Reference
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from inspect import Parameter
 from typing import Any
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._util.callables import redacted_repr, signature_of
+from barnacle_trio._base.callables import redacted_repr, signature_of
+from barnacle_trio._base.errors import ConfigurationError
 
 POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

@@ -14,12 +14,12 @@ from typing import Any, Self
 
 import trio
 
+from barnacle_trio._base.sentry import fork_sentry_scope
+from barnacle_trio._base.user_code import close_generator
+from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
-from barnacle_trio._util.sentry import fork_sentry_scope
-from barnacle_trio._util.user_code import close_generator
-from barnacle_trio._util.workarounds.asyncio_advice import add_asyncio_advice
 from barnacle_trio.etf import EncodeError, Limits
 from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions

@@ -8,14 +8,14 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from functools import partial
 from typing import Any
 
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.blocks import Block
+from barnacle_trio._base.errors import copy_exception
+from barnacle_trio._calls.jobs.bulk import Arguments, Feeder, JobResults, open_jobs
+from barnacle_trio._calls.jobs.job import Job
+from barnacle_trio._calls.jobs.pending import PendingJob
+from barnacle_trio._calls.jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._conversion.api import ConversionError
-from barnacle_trio._errors import copy_exception
-from barnacle_trio._jobs.bulk import Arguments, Feeder, JobResults, open_jobs
-from barnacle_trio._jobs.job import Job
-from barnacle_trio._jobs.pending import PendingJob
-from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.blocks import Block
 from barnacle_trio.etf import EncodeError
 from .call import Call, check_function
 from .caller import Caller, CallRoute

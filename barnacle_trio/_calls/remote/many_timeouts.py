@@ -7,9 +7,9 @@ from collections import OrderedDict
 
 import trio
 
-from barnacle_trio._jobs.job import Job
-from barnacle_trio._jobs.pending import PendingJob
-from barnacle_trio._jobs.submitter import Submitter
+from barnacle_trio._calls.jobs.job import Job
+from barnacle_trio._calls.jobs.pending import PendingJob
+from barnacle_trio._calls.jobs.submitter import Submitter
 from .directory import Directory
 from .function import CallOptions, Definition
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
+from barnacle_trio._base.propagation import set_values, variables, waiting_values
 from barnacle_trio._conversion.api import ConversionError
-from barnacle_trio._util.propagation import set_values, variables, waiting_values
 from barnacle_trio.etf import Atom
 from .protocol import CONTEXT
 

@@ -9,10 +9,10 @@ from typing import Any, Self
 
 import trio
 
-from barnacle_trio._errors import ProcessDown, RemoteError
-from barnacle_trio._streams.protocol import MAX_STREAMS
-from barnacle_trio._util.blocks import Block
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
+from barnacle_trio._base.blocks import Block
+from barnacle_trio._base.errors import ProcessDown, RemoteError
+from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
+from barnacle_trio._calls.streams.protocol import MAX_STREAMS
 from .call import Call
 from .caller import Caller
 from .directory import NotServedError

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._beam.processes.gen_server import GenServer
+from barnacle_trio._calls.jobs.protocol import encode_payload, payload_limits
+from barnacle_trio._calls.jobs.worker import WorkerOptions, serve_worker
+from barnacle_trio._calls.streams.server import MAX_CONCURRENT_CALLS
 from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_pool import DedicatedThread
-from barnacle_trio._jobs.protocol import encode_payload, payload_limits
-from barnacle_trio._jobs.worker import WorkerOptions, serve_worker
-from barnacle_trio._streams.server import MAX_CONCURRENT_CALLS
-from barnacle_trio._util.background import open_background
-from barnacle_trio.distribution._processes.gen_server import GenServer
 from barnacle_trio.etf import Pid
 from .binding import Binder
 from .call import CallJob

@@ -10,6 +10,9 @@ from contextlib import suppress
 from inspect import Parameter
 from typing import Annotated, Any, NamedTuple
 
+from barnacle_trio._base.callables import signature_of
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr, shorten
 from barnacle_trio._conversion.api import (
     ConversionError,
     DefaultsToNone,
@@ -20,9 +23,6 @@ from barnacle_trio._conversion.api import (
 from barnacle_trio._conversion.evaluation import function_hints, namespace_of
 from barnacle_trio._conversion.hints import class_of, expand_alias, name_of
 from barnacle_trio._conversion.pydantic_classes import is_pydantic_field
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._util.callables import signature_of
 from barnacle_trio.etf import Atom
 from .protocol import ARGS, KWARGS, READS_UNSET, TYPED, named_items
 

@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from barnacle_trio._errors import ConnectError, ProcessDown, RemoteError, printable
-from barnacle_trio._execution.running import RunningCall, RunningCalls
-from barnacle_trio._function_table.counters import (
+from barnacle_trio._base.errors import ConnectError, ProcessDown, RemoteError, printable
+from barnacle_trio._calls.jobs.dispatcher import REPORT_INTERVAL
+from barnacle_trio._calls.jobs.job import JobTimeoutError, Overloaded
+from barnacle_trio._calls.jobs.protocol import BacklogReport
+from barnacle_trio._calls.jobs.submitter import Submitter
+from barnacle_trio._calls.table.counters import (
     STEP_SECONDS,
     WINDOW_SECONDS,
     Counters,
@@ -24,8 +27,8 @@ from barnacle_trio._function_table.counters import (
     RecentCount,
     RunResult,
 )
-from barnacle_trio._function_table.outages import MIN_STALL_SECONDS, OUTAGE_STALL_SECONDS
-from barnacle_trio._function_table.report import (
+from barnacle_trio._calls.table.outages import MIN_STALL_SECONDS, OUTAGE_STALL_SECONDS
+from barnacle_trio._calls.table.report import (
     MAX_NUMBER,
     MAX_SIGNATURE_CHARS,
     SUCCESS_LIFETIME,
@@ -34,16 +37,13 @@ from barnacle_trio._function_table.report import (
     Queue,
     Report,
 )
-from barnacle_trio._jobs.dispatcher import REPORT_INTERVAL
-from barnacle_trio._jobs.job import JobTimeoutError, Overloaded
-from barnacle_trio._jobs.protocol import BacklogReport
-from barnacle_trio._jobs.submitter import Submitter
+from barnacle_trio._execution.running import RunningCall, RunningCalls
 from barnacle_trio.etf import Pid
 from .function import Definition
 from .host import Host
 
 if TYPE_CHECKING:
-    from barnacle_trio._jobs.worker import JobWorker
+    from barnacle_trio._calls.jobs.worker import JobWorker
 
 logger = logging.getLogger("barnacle_trio.messages")
 

@@ -9,18 +9,18 @@ from typing import Any
 import outcome
 import trio
 
-from barnacle_trio._errors import ProcessDown, RemoteError
-from barnacle_trio._jobs.dispatcher import drain_ended
-from barnacle_trio._jobs.job import Job
-from barnacle_trio._jobs.slots import current_job
-from barnacle_trio._names import NodeName
-from barnacle_trio._streams.protocol import ERROR, GROUP_SCOPE, STARTED
-from barnacle_trio._streams.reader import StreamReader, flow_options
-from barnacle_trio.distribution._processes.inbox import MAX_MAILBOX, Down
-from barnacle_trio.distribution._processes.links import NOCONNECTION
-from barnacle_trio.distribution._processes.mailbox import Mailbox
-from barnacle_trio.distribution._processes.messaging import SHUTDOWN
-from barnacle_trio.distribution._processes.signals import locate
+from barnacle_trio._base.errors import ProcessDown, RemoteError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.inbox import MAX_MAILBOX, Down
+from barnacle_trio._beam.processes.links import NOCONNECTION
+from barnacle_trio._beam.processes.mailbox import Mailbox
+from barnacle_trio._beam.processes.messaging import SHUTDOWN
+from barnacle_trio._beam.processes.signals import locate
+from barnacle_trio._calls.jobs.dispatcher import drain_ended
+from barnacle_trio._calls.jobs.job import Job
+from barnacle_trio._calls.jobs.slots import current_job
+from barnacle_trio._calls.streams.protocol import ERROR, GROUP_SCOPE, STARTED
+from barnacle_trio._calls.streams.reader import StreamReader, flow_options
 from barnacle_trio.etf import Atom, Pid
 from .call import Call, CallJob
 from .directory import NOPROC, group_of

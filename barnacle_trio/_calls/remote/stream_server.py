@@ -8,12 +8,10 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._execution.executor import Executor
-from barnacle_trio._execution.failure import Failure
-from barnacle_trio._execution.failure_log import FailureLog
-from barnacle_trio._execution.running import RunningCall, current_call
-from barnacle_trio._jobs.slots import current_job
-from barnacle_trio._streams.protocol import (
+from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
+from barnacle_trio._beam.protocol.control import GEN_CALL
+from barnacle_trio._calls.jobs.slots import current_job
+from barnacle_trio._calls.streams.protocol import (
     DONE,
     ERROR,
     NEXT,
@@ -21,9 +19,11 @@ from barnacle_trio._streams.protocol import (
     STARTED,
     UNKNOWN_REQUEST,
 )
-from barnacle_trio._streams.server import Stream, StreamServer
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
-from barnacle_trio.distribution._protocol.control import GEN_CALL
+from barnacle_trio._calls.streams.server import Stream, StreamServer
+from barnacle_trio._execution.executor import Executor
+from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.failure_log import FailureLog
+from barnacle_trio._execution.running import RunningCall, current_call
 from barnacle_trio.etf import Pid, Reference
 from .directory import NOPROC
 from .host import Host

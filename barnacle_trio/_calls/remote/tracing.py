@@ -9,8 +9,8 @@ import sys
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from barnacle_trio._errors import RemoteError
-from barnacle_trio._util.forks import first_use
+from barnacle_trio._base.errors import RemoteError
+from barnacle_trio._base.forks import first_use
 from barnacle_trio.etf import Atom
 from .protocol import TRACE
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._calls.jobs.protocol import SCOPE, queue_group
 from barnacle_trio._conversion.api import ConversionError
-from barnacle_trio._jobs.protocol import SCOPE, queue_group
-from barnacle_trio.distribution._processes.groups import Groups
 from barnacle_trio.etf import Pid
 from .binding import fit_test
 from .declaration import Declaration, read_declaration

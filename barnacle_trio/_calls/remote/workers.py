@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from barnacle_trio._jobs.protocol import SCOPE
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio.etf import Atom
 from .directory import group_of
 from .function import definition_of

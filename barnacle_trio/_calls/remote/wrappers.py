@@ -18,9 +18,9 @@ from typing import Any, TypeAlias
 
 import trio
 
-from barnacle_trio._jobs.slot_gate import SlotGate
-from barnacle_trio._util.callables import function_name, is_async
-from barnacle_trio._util.workarounds.thread_advice import is_no_loop_error
+from barnacle_trio._base.callables import function_name, is_async
+from barnacle_trio._base.workarounds.thread_advice import is_no_loop_error
+from barnacle_trio._calls.jobs.slot_gate import SlotGate
 from .invocation import Around
 
 _Variables: TypeAlias = dict[ContextVar[Any], Any]

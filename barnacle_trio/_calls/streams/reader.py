@@ -12,26 +12,26 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.errors import (
     CLOSED_BY_US_HINT,
     ConnectError,
     ProcessDown,
     RemoteError,
     copy_exception,
 )
+from barnacle_trio._base.formatting import safe_repr, shorten
+from barnacle_trio._base.home_thread import HomeThread
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.inbox import Down
+from barnacle_trio._beam.processes.links import NOCONNECTION
+from barnacle_trio._beam.processes.mailbox import Mailbox
+from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT, Dest
+from barnacle_trio._beam.protocol.control import GEN_CALL, GEN_CAST
+from barnacle_trio._calls.unserved import describe_unserved
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.home_thread import HomeThread
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.unserved import describe_unserved
-from barnacle_trio.distribution._processes.groups import Groups
-from barnacle_trio.distribution._processes.inbox import Down
-from barnacle_trio.distribution._processes.links import NOCONNECTION
-from barnacle_trio.distribution._processes.mailbox import Mailbox
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT, Dest
-from barnacle_trio.distribution._protocol.control import GEN_CALL, GEN_CAST
 from barnacle_trio.etf import Atom, Limits, Pid, Reference
 from .protocol import (
     CANCELLED,

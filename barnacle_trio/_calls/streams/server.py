@@ -14,22 +14,22 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
+from barnacle_trio._base.callables import callable_problem, redacted_repr
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.task_context import detach_decimal_context
+from barnacle_trio._beam.processes.inbox import Down
+from barnacle_trio._beam.processes.mailbox import Process
+from barnacle_trio._beam.processes.messaging import Messaging
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.failure_log import FailureLog
 from barnacle_trio._execution.item_buffer import ItemBuffer
 from barnacle_trio._execution.process_executor import InProcess
 from barnacle_trio._execution.shared_tasks import SharedTasks, start_eagerly
-from barnacle_trio._formatting import shorten
-from barnacle_trio._util.callables import callable_problem, redacted_repr
-from barnacle_trio._util.logs import RateLimitedLogger
-from barnacle_trio._util.task_context import detach_decimal_context
-from barnacle_trio.distribution._processes.inbox import Down
-from barnacle_trio.distribution._processes.mailbox import Process
-from barnacle_trio.distribution._processes.messaging import Messaging
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._processes.signals import SYSTEM_LIMIT
 from barnacle_trio.etf import Atom, EncodeError, Limits, Pid, Reference
 from barnacle_trio.etf._encode import encode_bare, encode_list_of
 from .protocol import (

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from barnacle_trio._formatting import one_line
+from barnacle_trio._base.formatting import one_line
 from barnacle_trio._status.conditions import STUCK_CALL_PREFIX
 from barnacle_trio._status.render import MAX_LINE_LENGTH
 from .report import MAX_SIGNATURE_CHARS

@@ -19,7 +19,7 @@ which failures to log   `logged_failures.py`            `dials.py`
 =====================  ======================================================================
 `api.py`               `open_barnacle` and the other entry points; `options.py` checks them
 `peers.py`             the plan's record of a peer: its listing, its connection and its dials
-`hooks.py`             what a `Node` offers beyond the protocols in `_transport.py`
+`hooks.py`             what a `Node` offers beyond the protocols in `_core/transport.py`
 `joining.py`           makes the operations of a starting node wait for the first round
 `listeners.py`         the channels that carry events to users
 `reporter.py`          statistics, log lines and the status, which says who is wanted

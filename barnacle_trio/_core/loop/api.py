@@ -10,19 +10,24 @@ from typing import Any, Literal, TypedDict, Unpack
 
 import trio
 
-from barnacle_trio._errors import BarnacleCrashed, ConfigurationError
-from barnacle_trio._events import RefreshResult
-from barnacle_trio._restarts import RestartPolicy
-from barnacle_trio._strategy import (
+from barnacle_trio._base.background import open_background, require_trio
+from barnacle_trio._base.errors import BarnacleCrashed, ConfigurationError
+from barnacle_trio._base.events import RefreshResult
+from barnacle_trio._core.strategy import (
     SERVE_MODE,
     AnyStrategy,
     ServedStrategy,
     ServeMode,
     check_strategy,
 )
-from barnacle_trio._supervisor import ChildFunction, ChildSpec, HoldsResources, Restart
-from barnacle_trio._transport import Transport, for_trio, supports, unwrap_transport
-from barnacle_trio._util.background import open_background, require_trio
+from barnacle_trio._core.supervision.restarts import RestartPolicy
+from barnacle_trio._core.supervision.supervisor import (
+    ChildFunction,
+    ChildSpec,
+    HoldsResources,
+    Restart,
+)
+from barnacle_trio._core.transport import Transport, for_trio, supports, unwrap_transport
 from .barnacle import Barnacle
 from .listeners import clone_listener
 from .options import DEFAULTS, BarnacleConfig, ListenerOption, Options, check_transport

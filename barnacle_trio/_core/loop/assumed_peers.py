@@ -13,8 +13,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from barnacle_trio._events import DownReason
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.events import DownReason
+from barnacle_trio._base.names import NodeName
 from barnacle_trio._status.conditions import ATTENTION_DELAY
 from barnacle_trio._status.model import AnswerKind
 from .peers import Assumption, PeerRecord

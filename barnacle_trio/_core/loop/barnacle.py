@@ -30,8 +30,15 @@ from functools import partial
 
 import trio
 
-from barnacle_trio._errors import BarnacleCrashed, BarnacleError, BarnaclePaused, ConfigurationError
-from barnacle_trio._events import (
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.blocks import DualBlock
+from barnacle_trio._base.errors import (
+    BarnacleCrashed,
+    BarnacleError,
+    BarnaclePaused,
+    ConfigurationError,
+)
+from barnacle_trio._base.events import (
     BarnacleState,
     Draining,
     Event,
@@ -40,9 +47,17 @@ from barnacle_trio._events import (
     RefreshResult,
     Resumed,
 )
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._restarts import catch_crash
+from barnacle_trio._base.formatting import safe_repr, shorten
+from barnacle_trio._base.home_thread import HomeThread
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.task_context import is_serving_peer
+from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_drain_return
+from barnacle_trio._base.validation import check_count, check_seconds, is_number
+from barnacle_trio._base.values import AsyncValue
+from barnacle_trio._core.strategy import TRANSPORT, ServedStrategy
+from barnacle_trio._core.supervision.restarts import catch_crash
+from barnacle_trio._core.supervision.supervisor import Stoppable
+from barnacle_trio._core.transport import supports
 from barnacle_trio._status.barnacle_counts import BarnacleCounts
 from barnacle_trio._status.journal import Timestamp
 from barnacle_trio._status.model import (
@@ -54,16 +69,6 @@ from barnacle_trio._status.model import (
     Status,
     utc,
 )
-from barnacle_trio._strategy import TRANSPORT, ServedStrategy
-from barnacle_trio._supervisor import Stoppable
-from barnacle_trio._transport import supports
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.blocks import DualBlock
-from barnacle_trio._util.home_thread import HomeThread
-from barnacle_trio._util.task_context import is_serving_peer
-from barnacle_trio._util.user_code import DRAIN_CANCEL_DELAY, let_drain_return
-from barnacle_trio._util.validation import check_count, check_seconds, is_number
-from barnacle_trio._util.values import AsyncValue
 from .hooks import hooks_of
 from .listeners import Listeners
 from .options import BarnacleConfig

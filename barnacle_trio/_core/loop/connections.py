@@ -9,22 +9,22 @@ from dataclasses import replace
 
 import trio
 
-from barnacle_trio._errors import DisconnectError, DiscoveryError, WrongNode
-from barnacle_trio._events import DownReason, NodeDown, NodeUp, RefreshResult
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
-from barnacle_trio._status.tracker import PEER_BATCH_SIZE
-from barnacle_trio._strategy import Discovery, DiscoveryWarmingUp, partition_names
-from barnacle_trio._transport import (
+from barnacle_trio._base.errors import DisconnectError, DiscoveryError, WrongNode
+from barnacle_trio._base.events import DownReason, NodeDown, NodeUp, RefreshResult
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import CRASH_INTERVAL, LogLimiter, RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.user_code import log_cleanup_errors
+from barnacle_trio._base.values import SettableValue
+from barnacle_trio._core.strategy import Discovery, DiscoveryWarmingUp, partition_names
+from barnacle_trio._core.transport import (
     PeerChange,
     PeerDown,
     PeerDownReason,
     supports,
     unwrap_transport,
 )
-from barnacle_trio._util.logs import CRASH_INTERVAL, LogLimiter, RateLimitedLogger
-from barnacle_trio._util.user_code import log_cleanup_errors
-from barnacle_trio._util.values import SettableValue
+from barnacle_trio._status.tracker import PEER_BATCH_SIZE
 from .assumed_peers import AssumedPeers
 from .dials import DialTasks
 from .hooks import hooks_of

@@ -8,7 +8,7 @@ from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import Any
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from .peers import PeerRecord
 
 # How many scheduled dials may become due in one call, so that the event loop is not blocked.

@@ -9,20 +9,20 @@ from dataclasses import dataclass
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.errors import (
     HandshakeRefused,
     PeerUnreachable,
     WrongNode,
     exception_chain,
     leaf_exceptions,
 )
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import ALSO_AN_EVENT, CrashLimiter, LogLimiter
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.user_code import log_cleanup_errors
+from barnacle_trio._core.strategy import EXPECTED_ERRORS
+from barnacle_trio._core.transport import ExtendedTransport, supports
 from barnacle_trio._status.conditions import describe_peer_error
-from barnacle_trio._strategy import EXPECTED_ERRORS
-from barnacle_trio._transport import ExtendedTransport, supports
-from barnacle_trio._util.logs import ALSO_AN_EVENT, CrashLimiter, LogLimiter
-from barnacle_trio._util.user_code import log_cleanup_errors
 from .hooks import dial_watcher_of, hooks_of
 from .options import BarnacleConfig
 from .plan import BURST_THRESHOLD, Plan

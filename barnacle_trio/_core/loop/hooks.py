@@ -10,10 +10,10 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from barnacle_trio._errors import PeerUnreachable
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import PeerUnreachable
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._core.transport import unwrap_transport
 from barnacle_trio._status.tracker import Overview
-from barnacle_trio._transport import unwrap_transport
 from .joining import Joining
 from .withdrawals import Withdrawals
 

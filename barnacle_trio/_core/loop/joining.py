@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager, contextmanager
 
 import trio
 
-from barnacle_trio._strategy import TRANSPORT
+from barnacle_trio._core.strategy import TRANSPORT
 
 # All durations are in seconds.
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._events import Event, Missed, NodeDown, NodeUp, ShutDown
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.callables import redacted_repr
+from barnacle_trio._base.callables import redacted_repr
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.events import Event, Missed, NodeDown, NodeUp, ShutDown
+from barnacle_trio._base.names import NodeName
 
 # The send end of a buffered memory channel, to which a barnacle sends its events.
 Listener = trio.MemorySendChannel[Event]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from barnacle_trio._util.rates import TokenBucket
+from barnacle_trio._base.rates import TokenBucket
 
 # Seconds from a peer's last line to a line about a changed cause. An ordinary restart passes
 # through several causes in less time. With the wait for the next dial, it is still under a minute.

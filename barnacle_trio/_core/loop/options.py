@@ -11,15 +11,15 @@ from typing import NamedTuple, get_args
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._events import Event
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._names import NodeName
-from barnacle_trio._restarts import RestartPolicy
-from barnacle_trio._strategy import AnyStrategy
-from barnacle_trio._transport import Transport
-from barnacle_trio._util.callables import redacted_repr
-from barnacle_trio._util.validation import check_choice, check_count, check_seconds, is_number
+from barnacle_trio._base.callables import redacted_repr
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.events import Event
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import check_choice, check_count, check_seconds, is_number
+from barnacle_trio._core.strategy import AnyStrategy
+from barnacle_trio._core.supervision.restarts import RestartPolicy
+from barnacle_trio._core.transport import Transport
 from .listeners import Listener, check_listener
 from .pruning import PlanOptions, Prune
 

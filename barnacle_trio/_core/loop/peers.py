@@ -11,10 +11,10 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
-from barnacle_trio._errors import HandshakeRefused
-from barnacle_trio._events import DownReason, PeerState
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.rates import backoff
+from barnacle_trio._base.errors import HandshakeRefused
+from barnacle_trio._base.events import DownReason, PeerState
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.rates import backoff
 from .logged_failures import LoggedFailures
 
 # All durations are in seconds.

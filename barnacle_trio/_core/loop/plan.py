@@ -23,13 +23,13 @@ import random
 from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import NamedTuple
 
-from barnacle_trio._errors import HandshakeRefused, WrongNode
-from barnacle_trio._events import DownReason
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import HandshakeRefused, WrongNode
+from barnacle_trio._base.events import DownReason
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._core.strategy import Discovery
 from barnacle_trio._status.conditions import PeerIntent
 from barnacle_trio._status.model import PeerStatus
-from barnacle_trio._strategy import Discovery
-from barnacle_trio._util.containers import BoundedDict
 from .dial_queue import DialQueue
 from .peers import Assumption, ConnectionHistory, ListingHistory, PeerRecord, max_backoff
 from .pruning import PlanOptions, Pruner

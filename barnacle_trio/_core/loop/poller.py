@@ -11,11 +11,10 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from barnacle_trio._errors import DiscoveryError, copy_exception
-from barnacle_trio._events import Refreshed, RefreshFailed, RefreshResult, Restarted
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._restarts import RestartTracker
-from barnacle_trio._strategy import (
+from barnacle_trio._base.errors import DiscoveryError, copy_exception
+from barnacle_trio._base.events import Refreshed, RefreshFailed, RefreshResult, Restarted
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._core.strategy import (
     SERVE_MODE,
     TRANSPORT,
     Discovery,
@@ -24,7 +23,8 @@ from barnacle_trio._strategy import (
     discover,
     traits_of,
 )
-from barnacle_trio._transport import supports, unwrap_transport
+from barnacle_trio._core.supervision.restarts import RestartTracker
+from barnacle_trio._core.transport import supports, unwrap_transport
 from .connections import Connections
 from .hooks import hooks_of
 from .joining import JOIN_DIAL_TIMEOUT, JOIN_REPLY_TIME

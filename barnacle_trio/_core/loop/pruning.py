@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
 from .peers import PeerRecord
 
 Prune = Literal["discovered", "all", "never"]

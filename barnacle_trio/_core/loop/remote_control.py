@@ -6,11 +6,11 @@ from typing import Protocol
 
 import trio
 
-from barnacle_trio._errors import BarnacleError, message_for_peers
-from barnacle_trio._events import RefreshResult
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import BarnacleError, message_for_peers
+from barnacle_trio._base.events import RefreshResult
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.values import AsyncValue
 from barnacle_trio._status.model import Status
-from barnacle_trio._util.values import AsyncValue
 from barnacle_trio.etf import Atom
 
 REPLY_TIMEOUT = 4.0  # seconds; ``GenServer.call`` waits 5 by default

@@ -13,28 +13,28 @@ from shlex import quote
 
 import trio
 
-from barnacle_trio._errors import (
+from barnacle_trio._base.errors import (
     DiscoveryError,
     exception_chain,
     message_for_peers,
     message_of,
     remembered_names,
 )
-from barnacle_trio._events import BarnacleState
-from barnacle_trio._formatting import one_line, shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._status.conditions import PeerIntent
-from barnacle_trio._status.journal import Redaction, Timestamp
-from barnacle_trio._status.model import AnswerKind, DiscoveryStatus, PeerStatus, utc
-from barnacle_trio._status.tracker import PEER_BATCH_SIZE
-from barnacle_trio._strategy import (
+from barnacle_trio._base.events import BarnacleState
+from barnacle_trio._base.formatting import one_line, shorten
+from barnacle_trio._base.logs import ALSO_AN_EVENT, CrashLimiter, SkippedItemsLog
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._core.strategy import (
     Discovery,
     DiscoveryWarmingUp,
     NothingListed,
     strategy_label,
     traits_of,
 )
-from barnacle_trio._util.logs import ALSO_AN_EVENT, CrashLimiter, SkippedItemsLog
+from barnacle_trio._status.conditions import PeerIntent
+from barnacle_trio._status.journal import Redaction, Timestamp
+from barnacle_trio._status.model import AnswerKind, DiscoveryStatus, PeerStatus, utc
+from barnacle_trio._status.tracker import PEER_BATCH_SIZE
 from .hooks import hooks_of
 from .options import BarnacleConfig
 from .plan import Plan

@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from barnacle_trio._keep_serving import keep_serving
-from barnacle_trio._restarts import RestartTracker
-from barnacle_trio._strategy import TRANSPORT, LeavingStrategy, ServedStrategy, traits_of
-from barnacle_trio._transport import supports
-from barnacle_trio._util.user_code import log_cleanup_errors
+from barnacle_trio._base.user_code import log_cleanup_errors
+from barnacle_trio._core.keep_serving import keep_serving
+from barnacle_trio._core.strategy import TRANSPORT, LeavingStrategy, ServedStrategy, traits_of
+from barnacle_trio._core.supervision.restarts import RestartTracker
+from barnacle_trio._core.transport import supports
 from .options import BarnacleConfig
 from .withdrawals import Withdrawals
 

@@ -9,10 +9,10 @@ from typing import Literal, NamedTuple
 
 import trio
 
-from ._errors import leaf_exceptions
-from ._formatting import one_line
-from ._util.containers import BoundedDict
-from ._util.logs import CRASH_INTERVAL, LogLimiter
+from barnacle_trio._base.containers import BoundedDict
+from barnacle_trio._base.errors import leaf_exceptions
+from barnacle_trio._base.formatting import one_line
+from barnacle_trio._base.logs import CRASH_INTERVAL, LogLimiter
 
 # Seconds for which a task must run without a crash to count as healthy.
 STEADY_RUN_TIME = 60.0

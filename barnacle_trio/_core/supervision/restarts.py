@@ -23,11 +23,11 @@ from math import inf
 
 import trio
 
-from ._errors import BarnacleCrashed, ConfigurationError
-from ._formatting import one_line, safe_repr
-from ._util.rates import backoff
-from ._util.user_code import log_cleanup_error, log_cleanup_errors
-from ._util.validation import check_count, check_seconds
+from barnacle_trio._base.errors import BarnacleCrashed, ConfigurationError
+from barnacle_trio._base.formatting import one_line, safe_repr
+from barnacle_trio._base.rates import backoff
+from barnacle_trio._base.user_code import log_cleanup_error, log_cleanup_errors
+from barnacle_trio._base.validation import check_count, check_seconds
 
 MIN_RESTART_DELAY = 0.1
 MAX_RESTART_DELAY = 5.0

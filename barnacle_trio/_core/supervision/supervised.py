@@ -15,8 +15,8 @@ from weakref import WeakSet
 
 import trio
 
-from ._errors import leaf_exceptions
-from ._restarts import MAX_RESTART_DELAY
+from barnacle_trio._base.errors import leaf_exceptions
+from .restarts import MAX_RESTART_DELAY
 
 DRAINED_TIMEOUT = 10.0  # seconds that children have to end after a drain has interrupted a sibling
 

@@ -24,16 +24,16 @@ from typing import Any, Literal, Protocol, get_args
 
 import trio
 
-from ._crashes import STEADY_RUN_TIME, CrashStreak, TaskName, describe_outcome, program_crashes
-from ._errors import BarnacleCrashed, ConfigurationError, leaf_exceptions
-from ._formatting import one_line, shorten
-from ._restarts import MAX_RESTART_DELAY, RestartPolicy, RestartTracker, is_cancelled
-from ._supervised import DRAINED_TIMEOUT, ChildContext, DrainWatch, is_closed_error
-from ._util.background import require_trio, unwrap_exit
-from ._util.callables import redacted_repr
-from ._util.logs import error_kind
-from ._util.user_code import log_cleanup_error
-from ._util.validation import check_choice
+from barnacle_trio._base.background import require_trio, unwrap_exit
+from barnacle_trio._base.callables import redacted_repr
+from barnacle_trio._base.errors import BarnacleCrashed, ConfigurationError, leaf_exceptions
+from barnacle_trio._base.formatting import one_line, shorten
+from barnacle_trio._base.logs import error_kind
+from barnacle_trio._base.user_code import log_cleanup_error
+from barnacle_trio._base.validation import check_choice
+from .crashes import STEADY_RUN_TIME, CrashStreak, TaskName, describe_outcome, program_crashes
+from .restarts import MAX_RESTART_DELAY, RestartPolicy, RestartTracker, is_cancelled
+from .supervised import DRAINED_TIMEOUT, ChildContext, DrainWatch, is_closed_error
 
 logger = logging.getLogger("barnacle_trio.supervisor")
 

@@ -11,9 +11,9 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TypeAlias
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import shorten
-from barnacle_trio._util.validation import decode_text, wrap_file_errors
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.validation import decode_text, wrap_file_errors
 
 logger = logging.getLogger("barnacle_trio.node")
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import socket
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName, check_host
-from barnacle_trio._platform.files import HOSTS_FILE
-from barnacle_trio._util.environment import (
+from barnacle_trio._base.environment import (
     QUOTES,
     is_quoted,
     read_variable,
     unexpanded_reference_message,
 )
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName, check_host
+from barnacle_trio._base.platform.files import HOSTS_FILE
 
 NAME_VARIABLE = "BARNACLE_NAME"
 

@@ -20,13 +20,13 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, Self
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName, parse_name
-from barnacle_trio._platform.files import RESOLV_CONF
-from barnacle_trio._util.anonymous_names import reserve_basename
-from barnacle_trio._util.sockets import is_local, is_wildcard, normalize_loopback
-from barnacle_trio.distribution._connections.peers import AutoConnect
+from barnacle_trio._base.anonymous_names import reserve_basename
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName, parse_name
+from barnacle_trio._base.net.sockets import is_local, is_wildcard, normalize_loopback
+from barnacle_trio._base.platform.files import RESOLV_CONF
+from barnacle_trio._beam.connections.peers import AutoConnect
 from .erl_flags import Flags, erl_flags
 from .name_variable import NAME_VARIABLE
 

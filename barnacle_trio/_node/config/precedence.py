@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.environment import read_variable
-from barnacle_trio._util.sockets import is_literal, is_local, normalize_loopback
-from barnacle_trio.distribution._connections.cookie import read_cookie_variable
+from barnacle_trio._base.environment import read_variable
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.net.sockets import is_literal, is_local, normalize_loopback
+from barnacle_trio._beam.connections.cookie import read_cookie_variable
 from .erl_flags import erl_flags
 from .name_variable import NAME_VARIABLE, name_from_environment
 from .options import DYNAMIC_NAME, DynamicName, NodeOptions
 from .tls_variables import CA_VARIABLE, CERT_VARIABLE, read_tls_variables
 
 if TYPE_CHECKING:
-    from barnacle_trio.distribution._connections.tls_options import TlsOptions
+    from barnacle_trio._beam.connections.tls_options import TlsOptions
 
 # For reading the flags before a client or a command has chosen its name.
 _PLACEHOLDER_NAME = NodeName("client@127.0.0.1")
@@ -115,7 +115,7 @@ async def choose_tls(argument: TlsOptions | None, options: NodeOptions) -> TlsOp
 
     if optfile is not None:
         # Imported here because most nodes do not use TLS.
-        from barnacle_trio.distribution._connections.tls_optfile import read_optfile
+        from barnacle_trio._beam.connections.tls_optfile import read_optfile
 
         return await trio.to_thread.run_sync(read_optfile, optfile)
 

@@ -6,18 +6,18 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import safe_repr
-from barnacle_trio._util.validation import check_seconds
-from barnacle_trio.distribution._connections.cookie import (
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.validation import check_seconds
+from barnacle_trio._beam.connections.cookie import (
     Cookies,
     check_cookie_variable,
     describe_cookie_variable,
     read_cookie_file,
     read_cookie_variable,
 )
-from barnacle_trio.distribution._connections.peers import DEFAULT_CONNECT_TIMEOUT
-from barnacle_trio.distribution._protocol.probes import Timeouts
+from barnacle_trio._beam.connections.peers import DEFAULT_CONNECT_TIMEOUT
+from barnacle_trio._beam.protocol.probes import Timeouts
 from barnacle_trio.epmd import Epmd, FixedPort, PortMapper
 from .options import NodeOptions
 from .precedence import choose_cookie

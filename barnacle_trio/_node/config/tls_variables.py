@@ -7,13 +7,13 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from barnacle_trio._errors import ConfigurationError
-from barnacle_trio._formatting import one_line
-from barnacle_trio._util.environment import is_quoted, read_variable
-from barnacle_trio._util.validation import check_choice
+from barnacle_trio._base.environment import is_quoted, read_variable
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import one_line
+from barnacle_trio._base.validation import check_choice
 
 if TYPE_CHECKING:
-    from barnacle_trio.distribution._connections.tls_options import TlsOptions
+    from barnacle_trio._beam.connections.tls_options import TlsOptions
 
 VARIABLE_PREFIX = "BARNACLE_TLS"
 CERT_VARIABLE = "BARNACLE_TLS_CERT"
@@ -59,7 +59,7 @@ def read_tls_variables() -> TlsOptions | None:
         )
 
     # Imported here because most nodes do not use TLS.
-    from barnacle_trio.distribution._connections.tls_options import TlsOptions
+    from barnacle_trio._beam.connections.tls_options import TlsOptions
 
     return TlsOptions(cert, key, ca, check_name=_read_check_name(), password=read_password())
 
@@ -93,7 +93,7 @@ def _read_path(variable: str) -> Path | None:
     if not text:
         return None
 
-    from barnacle_trio.distribution._connections.tls_options import check_not_content, expand_home
+    from barnacle_trio._beam.connections.tls_options import check_not_content, expand_home
 
     check_not_content(variable, text)
     _check_no_assignment(variable, text)

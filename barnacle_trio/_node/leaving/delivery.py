@@ -24,12 +24,12 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from barnacle_trio._errors import PeerUnreachable
-from barnacle_trio._formatting import shorten
-from barnacle_trio._names import NodeName
-from barnacle_trio._util.background import unwrap_exit
-from barnacle_trio.distribution._connections.connection import INITIAL_WINDOW_BYTES, Connection
-from barnacle_trio.distribution._connections.peers import LINGER_TIMEOUT, ConnectionManager
+from barnacle_trio._base.background import unwrap_exit
+from barnacle_trio._base.errors import PeerUnreachable
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.connection import INITIAL_WINDOW_BYTES, Connection
+from barnacle_trio._beam.connections.peers import LINGER_TIMEOUT, ConnectionManager
 
 logger = logging.getLogger("barnacle_trio.node")
 

@@ -9,19 +9,19 @@ from typing import Protocol
 
 import trio
 
-from barnacle_trio._barnacle.withdrawals import Withdrawals
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_drain_return
+from barnacle_trio._beam.connections.accept import HandshakeServer
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.dial import Dialler
+from barnacle_trio._beam.connections.network import Network
+from barnacle_trio._beam.connections.peers import ConnectionManager, PeerTable
+from barnacle_trio._beam.owners.cluster import ClusterServices
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._core.loop.withdrawals import Withdrawals
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.running import RunningCall
-from barnacle_trio._global.cluster import ClusterServices
-from barnacle_trio._names import NodeName
 from barnacle_trio._status.tracker import Overview
-from barnacle_trio._util.user_code import DRAIN_CANCEL_DELAY, let_drain_return
-from barnacle_trio.distribution._connections.accept import HandshakeServer
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._connections.dial import Dialler
-from barnacle_trio.distribution._connections.network import Network
-from barnacle_trio.distribution._connections.peers import ConnectionManager, PeerTable
-from barnacle_trio.distribution._processes.router import Processes
 from .delivery import Delivery
 from .signal_block import SignalBlock
 

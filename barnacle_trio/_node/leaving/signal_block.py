@@ -25,20 +25,20 @@ from typing import Protocol
 
 import trio
 
-from barnacle_trio._global.cluster import ClusterServices
-from barnacle_trio._names import NodeName
-from barnacle_trio._supervised import NodeLifetime, enclosing_children
-from barnacle_trio._util.background import open_background
-from barnacle_trio._util.stop_signals import REPEATED_SIGNAL_SECONDS
-from barnacle_trio._util.user_code import (
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.stop_signals import REPEATED_SIGNAL_SECONDS
+from barnacle_trio._base.user_code import (
     DRAIN_CANCEL_DELAY,
     calling_task,
     let_drain_return,
     proxied_task,
 )
-from barnacle_trio._util.validation import check_seconds
-from barnacle_trio.distribution._processes.active_calls import ActiveCalls
-from barnacle_trio.distribution._processes.router import Processes
+from barnacle_trio._base.validation import check_seconds
+from barnacle_trio._beam.owners.cluster import ClusterServices
+from barnacle_trio._beam.processes.active_calls import ActiveCalls
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._core.supervision.supervised import NodeLifetime, enclosing_children
 from .signal_listeners import listen_for_signals
 
 logger = logging.getLogger("barnacle_trio.node")

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import trio
 
-from barnacle_trio._util.stop_signals import StopSignals, stop_handlers
+from barnacle_trio._base.stop_signals import StopSignals, stop_handlers
 
 # `barnacle serve` also stops on SIGHUP, but a program may use that one to reload its settings.
 SIGNALS = (signal.SIGTERM, signal.SIGINT)

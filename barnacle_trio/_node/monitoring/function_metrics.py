@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import get_args
 
-from barnacle_trio._function_table.counters import Durations, Outcome
-from barnacle_trio._remote.statistics import FunctionStatistics
+from barnacle_trio._calls.remote.statistics import FunctionStatistics
+from barnacle_trio._calls.table.counters import Durations, Outcome
 from barnacle_trio._status.metric_types import (
     Histogram,
     HistogramSample,

@@ -11,22 +11,22 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import BarnacleError, ConfigurationError
-from barnacle_trio._function_table.merge import merge
-from barnacle_trio._function_table.report import (
+from barnacle_trio._base.errors import BarnacleError, ConfigurationError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.protocol import pg
+from barnacle_trio._beam.protocol.probes import SERVICE_NAME
+from barnacle_trio._calls.jobs.protocol import SCOPE
+from barnacle_trio._calls.remote.protocol import NAME_PREFIX
+from barnacle_trio._calls.table.merge import merge
+from barnacle_trio._calls.table.report import (
     MAX_FUNCTIONS,
     Declared,
     Report,
     decode_report,
     encode_report,
 )
-from barnacle_trio._jobs.protocol import SCOPE
-from barnacle_trio._names import NodeName
-from barnacle_trio._remote.protocol import NAME_PREFIX
 from barnacle_trio._status.conditions import MISSING
-from barnacle_trio.distribution._processes.groups import Groups
-from barnacle_trio.distribution._protocol import pg
-from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
 from barnacle_trio.etf import Atom
 from .status import StatusCollector
 

@@ -16,15 +16,15 @@ from typing import Any, get_args
 
 import trio
 
-from barnacle_trio._crashes import MAX_REPORTED_TASKS
-from barnacle_trio._events import DownReason
-from barnacle_trio._remote.statistics import FunctionStatistics
+from barnacle_trio._base.containers import SlidingMax
+from barnacle_trio._base.events import DownReason
+from barnacle_trio._beam.connections.dial import Dialler, DialResult
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._calls.remote.statistics import FunctionStatistics
+from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS
 from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
 from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
 from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, BarnacleInfo
-from barnacle_trio._util.containers import SlidingMax
-from barnacle_trio.distribution._connections.dial import Dialler, DialResult
-from barnacle_trio.distribution._processes.router import Processes
 from .function_metrics import function_metrics
 from .status import StatusCollector
 

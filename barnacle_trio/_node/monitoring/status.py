@@ -14,9 +14,15 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from barnacle_trio import __version__
-from barnacle_trio._crashes import CrashStreak, program_crashes
+from barnacle_trio._base.containers import SlidingMax
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.network import Network
+from barnacle_trio._beam.connections.peers import ConnectionManager
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._core.supervision.crashes import CrashStreak, program_crashes
+from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio._execution.running import RunningCalls
-from barnacle_trio._names import NodeName
 from barnacle_trio._status.conditions import (
     ATTENTION_DELAY,
     CONDITION_ORDER,
@@ -38,12 +44,6 @@ from barnacle_trio._status.model import (
     utc,
 )
 from barnacle_trio._status.tracker import Overview
-from barnacle_trio._transport import PeerChange, PeerDown
-from barnacle_trio._util.containers import SlidingMax
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._connections.network import Network
-from barnacle_trio.distribution._connections.peers import ConnectionManager
-from barnacle_trio.distribution._processes.router import Processes
 from .watchdog import LoopMonitor
 
 # The limit on peers in a status sent to other programs. Many more would stall the event loop.

@@ -12,15 +12,15 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._errors import BarnacleError
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.errors import BarnacleError
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.peers import ConnectionManager
+from barnacle_trio._beam.processes.exposed import Functions
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol.control import GEN_CALL, reply_to
+from barnacle_trio._beam.protocol.probes import SERVICE_NAME
 from barnacle_trio._status.conditions import MISSING
 from barnacle_trio._status.model import PeerVisibility
-from barnacle_trio.distribution._connections.peers import ConnectionManager
-from barnacle_trio.distribution._processes.exposed import Functions
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._protocol.control import GEN_CALL, reply_to
-from barnacle_trio.distribution._protocol.probes import SERVICE_NAME
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from .function_survey import FunctionSurvey
 from .status import StatusCollector

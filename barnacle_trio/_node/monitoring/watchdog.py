@@ -21,13 +21,13 @@ from traceback import StackSummary
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-from barnacle_trio._names import NodeName
-from barnacle_trio._platform.processes import after_fork_in_child
-from barnacle_trio._platform.scheduling import seconds_waiting_for_cpu
-from barnacle_trio._platform.sockets import send_from_thread
-from barnacle_trio._util.real_clock import RealClock
-from barnacle_trio._util.stacks import FRAMEWORK_PACKAGES, describe_line, package_of, thread_frames
-from barnacle_trio.distribution._connections.peers import PeerTable
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.platform.processes import after_fork_in_child
+from barnacle_trio._base.platform.scheduling import seconds_waiting_for_cpu
+from barnacle_trio._base.platform.sockets import send_from_thread
+from barnacle_trio._base.real_clock import RealClock
+from barnacle_trio._base.stacks import FRAMEWORK_PACKAGES, describe_line, package_of, thread_frames
+from barnacle_trio._beam.connections.peers import PeerTable
 
 logger = logging.getLogger("barnacle_trio.node")
 

@@ -12,11 +12,11 @@ from typing import Literal
 from dns.asyncresolver import Resolver
 from dns.rdtypes.ANY.TXT import TXT
 
-from barnacle_trio._errors import ConfigurationError, DiscoveryError
-from barnacle_trio._formatting import safe_repr, shorten
-from barnacle_trio._names import Match
-from barnacle_trio._strategy import Strategy
-from barnacle_trio._util.validation import check_choice
+from barnacle_trio._base.errors import ConfigurationError, DiscoveryError
+from barnacle_trio._base.formatting import safe_repr, shorten
+from barnacle_trio._base.names import Match
+from barnacle_trio._base.validation import check_choice
+from barnacle_trio._core.strategy import Strategy
 from barnacle_trio.strategies._base import as_tuple, format_call
 from barnacle_trio.strategies._pickling import picklable
 from barnacle_trio.strategies._port_mappers import ASK, Basename, NodeNamer, format_address

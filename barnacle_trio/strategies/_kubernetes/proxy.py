@@ -11,9 +11,9 @@ from ipaddress import ip_network
 from typing import Final, TypeAlias
 from urllib.parse import unquote, urlsplit
 
-from barnacle_trio._errors import DiscoveryError
-from barnacle_trio._util.sockets import is_local
-from barnacle_trio._util.validation import parse_address
+from barnacle_trio._base.errors import DiscoveryError
+from barnacle_trio._base.net.sockets import is_local
+from barnacle_trio._base.validation import parse_address
 
 _HOST = re.compile(r"[\w.:%-]+", re.ASCII)
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}

@@ -9,8 +9,8 @@ from typing import Final
 
 import trio
 
-from barnacle_trio._formatting import shorten
-from barnacle_trio._util.validation import parse_address
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._base.validation import parse_address
 from .proxy import Login, Proxy, encode_basic_auth
 
 MAX_CONNECT_RESPONSE_BYTES = 64 * 1024

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from barnacle_trio._platform import files
-from barnacle_trio.distribution._connections.cookie import find_cookie_file
+from barnacle_trio._base.platform import files
+from barnacle_trio._beam.connections.cookie import find_cookie_file
 
 
 @pytest.mark.parametrize(

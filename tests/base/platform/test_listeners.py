@@ -7,9 +7,9 @@ import struct
 import pytest
 import trio
 
-from barnacle_trio._platform import listeners
-from barnacle_trio._platform.interfaces import external_addresses
-from barnacle_trio._util import accepting, connecting, sockets
+from barnacle_trio._base.net import accepting, connecting, sockets
+from barnacle_trio._base.platform import listeners
+from barnacle_trio._base.platform.interfaces import external_addresses
 from barnacle_trio.epmd import _client, _server, names
 from tests.support.platforms import LINUX, WINDOWS
 from tests.support.ports import free_port

@@ -5,9 +5,9 @@ import socket
 import pytest
 import trio
 
-from barnacle_trio._platform import advice, multicast
-from barnacle_trio._platform.interfaces import ipv4_address_of
-from barnacle_trio._platform.sockets import read_socket, send_from_thread, write_socket
+from barnacle_trio._base.platform import advice, multicast
+from barnacle_trio._base.platform.interfaces import ipv4_address_of
+from barnacle_trio._base.platform.sockets import read_socket, send_from_thread, write_socket
 from barnacle_trio.strategies._gossip.group import DEFAULT_GROUP, parse_group
 from tests.support.platforms import not_under_wine
 from tests.support.ports import free_port

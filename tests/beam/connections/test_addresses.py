@@ -11,17 +11,17 @@ import pytest
 import trio
 
 from barnacle_trio import FixedPort, NodeName, NodeOptions, PeerUnreachable, open_node
-from barnacle_trio._platform.sockets import CONNECT_RETRY_INTERVAL
-from barnacle_trio._util import connecting
-from barnacle_trio._util.accepting import AcceptErrorLog, close_listener, serve_listener
-from barnacle_trio._util.connecting import (
+from barnacle_trio._base.net import connecting
+from barnacle_trio._base.net.accepting import AcceptErrorLog, close_listener, serve_listener
+from barnacle_trio._base.net.connecting import (
     ATTEMPT_DELAY,
     MAX_CONCURRENT_ATTEMPTS,
     MAX_KEPT_ATTEMPTS,
     OVERLAP_DELAY,
     REFUSAL_DELAY,
 )
-from barnacle_trio._util.sockets import listen
+from barnacle_trio._base.net.sockets import listen
+from barnacle_trio._base.platform.sockets import CONNECT_RETRY_INTERVAL
 from barnacle_trio.blocking._reachability import _lacks_port_mapper
 from barnacle_trio.epmd import _client, names
 from tests.lab.network import open_lan

@@ -6,9 +6,9 @@ import tracemalloc
 import pytest
 
 from barnacle_trio import Atom
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.fragments import Transfer
-from barnacle_trio.distribution._protocol.frames import UNFRAGMENTED_FLAGS, Flag
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.fragments import Transfer
+from barnacle_trio._beam.protocol.frames import UNFRAGMENTED_FLAGS, Flag
 from tests.support.intruder import open_intruder, reachable_node
 from tests.support.process import until
 
@@ -48,7 +48,9 @@ async def leave_message_unread(node, peer):
     "fill", [send_unfinished_fragments, send_unfinished_frame, leave_message_unread]
 )
 async def test_buffers_are_freed_when_connection_ends(fill, allocated, monkeypatch):
-    monkeypatch.setattr("barnacle_trio._node.delivery.UNWINDING_SECONDS", 0)  # A message is lost.
+    monkeypatch.setattr(
+        "barnacle_trio._node.leaving.delivery.UNWINDING_SECONDS", 0
+    )  # A message is lost.
     async with reachable_node() as (node, port):
         before = allocated()
 

@@ -4,9 +4,9 @@ import secrets
 
 import pytest
 
-from barnacle_trio._errors import CookieRejected, PeerUnreachable
-from barnacle_trio.distribution._connections import challenges as challenges_module
-from barnacle_trio.distribution._connections.challenges import (
+from barnacle_trio._base.errors import CookieRejected, PeerUnreachable
+from barnacle_trio._beam.connections import challenges as challenges_module
+from barnacle_trio._beam.connections.challenges import (
     MAX_LIMITER_KEYS,
     PEER_GUESS_BURST,
     PEER_GUESS_INTERVAL,

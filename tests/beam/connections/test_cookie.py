@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 from barnacle_trio import ConfigurationError, NodeName
-from barnacle_trio.distribution._connections import cookie as cookie_module
-from barnacle_trio.distribution._connections.cookie import Cookies, check_cookie, read_cookie_file
+from barnacle_trio._beam.connections import cookie as cookie_module
+from barnacle_trio._beam.connections.cookie import Cookies, check_cookie, read_cookie_file
 from tests.support.erlang import erlangs
 from tests.support.platforms import HOME_VARIABLE, WINDOWS, needs_posix, needs_symlinks, set_home
 

@@ -7,11 +7,11 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, Down, NodeOptions, PeerDown, PeerUnreachable, PeerUp, Pid, open_node
-from barnacle_trio._errors import CookieRejected, WrongNode
+from barnacle_trio._base.errors import CookieRejected, WrongNode
+from barnacle_trio._beam.connections.cookie import Cookies
+from barnacle_trio._beam.connections.peers import Settings
+from barnacle_trio._beam.processes import signals
 from barnacle_trio._node.setup import run_node
-from barnacle_trio.distribution._connections.cookie import Cookies
-from barnacle_trio.distribution._connections.peers import Settings
-from barnacle_trio.distribution._processes import signals
 from barnacle_trio.epmd import Epmd, FixedPort
 from barnacle_trio.testing._memory import MemoryNetwork, _MemoryInterface, open_memory_nodes
 from tests.node.test_peer_events import record

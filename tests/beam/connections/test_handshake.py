@@ -13,11 +13,16 @@ from hypothesis import strategies as st
 from trio.testing import memory_stream_pair
 
 from barnacle_trio import CookieRejected, HandshakeRefused, NodeName, open_node
-from barnacle_trio._errors import NameTakenError, PeerUnreachable, RemoteProtocolError, WrongNode
-from barnacle_trio.distribution._connections import accept, handshake
-from barnacle_trio.distribution._connections.challenges import digest
-from barnacle_trio.distribution._protocol import frames
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, Flag
+from barnacle_trio._base.errors import (
+    NameTakenError,
+    PeerUnreachable,
+    RemoteProtocolError,
+    WrongNode,
+)
+from barnacle_trio._beam.connections import accept, handshake
+from barnacle_trio._beam.connections.challenges import digest
+from barnacle_trio._beam.protocol import frames
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, Flag
 from tests.support import beam
 from tests.support.epmd_lab import read_all
 from tests.support.handshakes import (

@@ -9,17 +9,17 @@ import trio
 from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
 from barnacle_trio import Atom, NodeName, Pid, open_node
-from barnacle_trio import _errors as errors
-from barnacle_trio.distribution._connections import accept as accept_module
-from barnacle_trio.distribution._connections import challenges
-from barnacle_trio.distribution._connections.challenges import (
+from barnacle_trio._base import errors
+from barnacle_trio._beam.connections import accept as accept_module
+from barnacle_trio._beam.connections import challenges
+from barnacle_trio._beam.connections.challenges import (
     TOTAL_GUESS_INTERVAL,
     UNANSWERED_DIGEST_BURST,
     UNANSWERED_DIGEST_INTERVAL,
 )
-from barnacle_trio.distribution._connections.tcp import WILDCARD_ADDRESSES
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, frame
+from barnacle_trio._beam.connections.tcp import WILDCARD_ADDRESSES
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, frame
 from barnacle_trio.testing._memory import MemoryNetwork, _MemoryInterface
 from tests.support import handshakes
 from tests.support.epmd_lab import read_all

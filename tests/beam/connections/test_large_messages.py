@@ -7,11 +7,11 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, EncodeError, NodeName, RemoteError
-from barnacle_trio.distribution._connections import send_queue
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.fragments import FRAGMENT_SIZE
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS
-from tests.distribution.protocol.test_fragments import split_into_fragments
+from barnacle_trio._beam.connections import send_queue
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.fragments import FRAGMENT_SIZE
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS
+from tests.beam.protocol.test_fragments import split_into_fragments
 from tests.support.cluster_lab import open_nodes
 from tests.support.epmd_lab import read_all
 from tests.support.gen_server_players import echo, serving

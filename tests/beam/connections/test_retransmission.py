@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from barnacle_trio import open_node
-from barnacle_trio._platform import retransmission as platform
-from barnacle_trio._platform.retransmission import SenderState, sender_state
-from barnacle_trio.distribution._connections import retransmission
-from barnacle_trio.distribution._connections.health import UNDELIVERED_RETRANSMITS, Health
-from barnacle_trio.distribution._connections.retransmission import RetransmissionCap
+from barnacle_trio._base.platform import retransmission as platform
+from barnacle_trio._base.platform.retransmission import SenderState, sender_state
+from barnacle_trio._beam.connections import retransmission
+from barnacle_trio._beam.connections.health import UNDELIVERED_RETRANSMITS, Health
+from barnacle_trio._beam.connections.retransmission import RetransmissionCap
 from tests.lab.network import open_lan
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import TCP_RTO_MAX_MS, needs_retransmission_cap

@@ -11,25 +11,20 @@ import trio
 import trio.testing
 
 from barnacle_trio import Atom, ImproperList, NodeName, Reference, RemoteProtocolError
-from barnacle_trio._platform.sockets import read_socket, write_socket
-from barnacle_trio.distribution._connections import send_queue
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._connections.handshake import Identity
-from barnacle_trio.distribution._processes.signals import locate, parties
-from barnacle_trio.distribution._protocol import control, fragments, frames
-from barnacle_trio.distribution._protocol.control import reply_to
-from barnacle_trio.distribution._protocol.fragments import (
-    FRAGMENT_SIZE,
-    Lanes,
-    Reassembly,
-    Transfer,
-)
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, TICK, Flag, FrameDecoder, frame
-from barnacle_trio.distribution._protocol.probes import DetectorClock, FailureDetector, Timeouts
+from barnacle_trio._base.platform.sockets import read_socket, write_socket
+from barnacle_trio._beam.connections import send_queue
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.handshake import Identity
+from barnacle_trio._beam.processes.signals import locate, parties
+from barnacle_trio._beam.protocol import control, fragments, frames
+from barnacle_trio._beam.protocol.control import reply_to
+from barnacle_trio._beam.protocol.fragments import FRAGMENT_SIZE, Lanes, Reassembly, Transfer
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, TICK, Flag, FrameDecoder, frame
+from barnacle_trio._beam.protocol.probes import DetectorClock, FailureDetector, Timeouts
 from barnacle_trio.etf import Limits
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._errors import DEFAULT_LIMITS
-from tests.distribution.protocol.test_fragments import THERE, pid, split_into_fragments, transfer
+from tests.beam.protocol.test_fragments import THERE, pid, split_into_fragments, transfer
 from tests.support.platforms import WINDOWS
 
 KIB = 1024

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from barnacle_trio import CookieRejected, PeerUnreachable, open_node
-from barnacle_trio.distribution._connections import accept
+from barnacle_trio._beam.connections import accept
 from tests.support.beam import COOKIE, unique
 from tests.support.tls_lab import Lab
 

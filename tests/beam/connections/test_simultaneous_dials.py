@@ -8,8 +8,8 @@ import trio
 from trio.testing import memory_stream_one_way_pair
 
 from barnacle_trio import NodeName, PeerDown
-from barnacle_trio.distribution._connections.handshake import Identity
-from barnacle_trio.distribution._protocol.frames import UNFRAGMENTED_FLAGS
+from barnacle_trio._beam.connections.handshake import Identity
+from barnacle_trio._beam.protocol.frames import UNFRAGMENTED_FLAGS
 from barnacle_trio.epmd import open_registration
 from barnacle_trio.testing import MemoryNetwork
 from tests.support.beam import COOKIE, unique

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from barnacle_trio import FixedPort, NodeOptions, PeerUnreachable, open_node
-from barnacle_trio._util import connecting
-from barnacle_trio.distribution._connections.tcp import CACHED_PORT_HEAD_START
+from barnacle_trio._base.net import connecting
+from barnacle_trio._beam.connections.tcp import CACHED_PORT_HEAD_START
 from barnacle_trio.epmd import Epmd, PortEntry
 from barnacle_trio.epmd import _wire as wire
 from tests.support.beam import COOKIE

@@ -10,11 +10,11 @@ import trio
 import trio.testing
 
 from barnacle_trio import FixedPort, NodeName, TlsOptions, epmd, open_barnacle, open_node
-from barnacle_trio import _errors as errors
-from barnacle_trio.distribution._connections import accept
-from barnacle_trio.distribution._connections import tls as tls_module
-from barnacle_trio.distribution._connections.network import acked_bytes, seconds_since_ack
-from barnacle_trio.distribution._connections.tls_stream import TlsStream
+from barnacle_trio._base import errors
+from barnacle_trio._beam.connections import accept
+from barnacle_trio._beam.connections import tls as tls_module
+from barnacle_trio._beam.connections.network import acked_bytes, seconds_since_ack
+from barnacle_trio._beam.connections.tls_stream import TlsStream
 from tests.support.beam import COOKIE, unique
 from tests.support.epmd_lab import mute, read_all, says, stand_in
 from tests.support.platforms import LINUX, needs_loopback_addresses, needs_overlapping_listeners

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from barnacle_trio import HandshakeRefused, NodeName, RemoteProtocolError, TlsOptions, open_node
-from barnacle_trio._errors import CookieRejected
+from barnacle_trio._base.errors import CookieRejected
 from tests.support.beam import COOKIE, NO_AUTO_CONNECT, open_beam, unique
 from tests.support.cluster_lab import connects, sees
 from tests.support.erlang import erlangs, require_erlangs

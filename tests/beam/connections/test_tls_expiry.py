@@ -7,9 +7,10 @@ import pytest
 import trustme
 
 from barnacle_trio import open_node
-from barnacle_trio._node import metrics, setup
-from barnacle_trio.distribution._connections import tls
-from barnacle_trio.distribution._connections.tls_expiry import expiry_warning, read_validities
+from barnacle_trio._beam.connections import tls
+from barnacle_trio._beam.connections.tls_expiry import expiry_warning, read_validities
+from barnacle_trio._node import setup
+from barnacle_trio._node.monitoring import metrics
 from barnacle_trio.metrics import read_metrics
 from tests.support.beam import COOKIE, unique
 from tests.support.process import until

@@ -10,7 +10,7 @@ import pytest
 import trustme
 
 from barnacle_trio import Atom, ConfigurationError, NodeOptions, TlsOptions, open_node
-from barnacle_trio.distribution._connections import erlang_terms, tls_optfile
+from barnacle_trio._beam.connections import erlang_terms, tls_optfile
 from tests.support.beam import COOKIE, unique
 from tests.support.tls_lab import SERVER_AUTH, Lab, open_tls_pair
 

@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from barnacle_trio import Atom
-from barnacle_trio.distribution._connections import tls as tls_module
-from barnacle_trio.distribution._connections.tls_records import TlsRecords
+from barnacle_trio._beam.connections import tls as tls_module
+from barnacle_trio._beam.connections.tls_records import TlsRecords
 from tests.support.process import until
 from tests.support.tls_lab import Lab, open_tls_pair, read_single_bytes
 

@@ -7,8 +7,8 @@ import trio
 from trio.testing import check_two_way_stream, memory_stream_pair, memory_stream_pump
 
 from barnacle_trio import BarnacleError, NodeName, PeerUnreachable
-from barnacle_trio.distribution._connections.tls import TlsContextCache
-from barnacle_trio.distribution._connections.tls_stream import (
+from barnacle_trio._beam.connections.tls import TlsContextCache
+from barnacle_trio._beam.connections.tls_stream import (
     TlsStream,
     certificate_name_problem,
     handshake_header,

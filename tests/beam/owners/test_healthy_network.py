@@ -8,13 +8,13 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, PeerUnreachable, epmd, open_barnacle
-from barnacle_trio._global.locks import LockOwner
-from barnacle_trio._names import NodeName
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.cookie import Cookies
+from barnacle_trio._beam.connections.peers import Settings
+from barnacle_trio._beam.owners.locks import LockOwner
 from barnacle_trio._node.setup import run_node
-from barnacle_trio.distribution._connections.cookie import Cookies
-from barnacle_trio.distribution._connections.peers import Settings
 from barnacle_trio.testing._memory import _MemoryInterface
-from tests.node.test_drain_name import drain_during_call
+from tests.node.leaving.test_drain_name import drain_during_call
 from tests.support.process import until
 
 OLD = "old@memory"

@@ -20,13 +20,13 @@ from barnacle_trio import (
     open_client_node,
     open_node,
 )
-from barnacle_trio._errors import leaf_exceptions
-from barnacle_trio._util.drain_mark import is_marked_draining
-from barnacle_trio._util.workarounds import trio_internals
-from barnacle_trio.distribution._connections import tcp
+from barnacle_trio._base.errors import leaf_exceptions
+from barnacle_trio._base.net.drain_mark import is_marked_draining
+from barnacle_trio._base.workarounds import trio_internals
+from barnacle_trio._beam.connections import tcp
 from barnacle_trio.epmd import FixedPort
 from barnacle_trio.testing import open_memory_nodes
-from tests.node.test_drain_name import drain_during_call
+from tests.node.leaving.test_drain_name import drain_during_call
 from tests.support.beam import COOKIE, unique
 from tests.support.ports import free_port
 from tests.support.process import WAIT_TIMEOUT, until

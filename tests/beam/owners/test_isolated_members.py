@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, ConnectError, NodeName, epmd, open_barnacle, open_node
-from barnacle_trio._global import merging, partitions
-from barnacle_trio._transport import PeerUp
-from barnacle_trio.distribution._protocol.frames import UNFRAGMENTED_FLAGS, Flag
+from barnacle_trio._beam.owners import merging, partitions
+from barnacle_trio._beam.protocol.frames import UNFRAGMENTED_FLAGS, Flag
+from barnacle_trio._core.transport import PeerUp
 from barnacle_trio.epmd import lookup
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.cluster_lab import connects, open_all

@@ -4,8 +4,8 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from barnacle_trio._global import lock_protocol, lock_slots
-from barnacle_trio._global.locks import REPLY_TIMEOUT, LockOwner
+from barnacle_trio._beam.owners import lock_protocol, lock_slots
+from barnacle_trio._beam.owners.locks import REPLY_TIMEOUT, LockOwner
 from tests.support.memory_pairs import A, B
 
 SLOTS = 5

@@ -8,8 +8,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, ConfigurationError, Pid, ProcessDown, ProcessExit
-from barnacle_trio._global import lock_protocol
-from barnacle_trio._global.locks import LockOwner
+from barnacle_trio._beam.owners import lock_protocol
+from barnacle_trio._beam.owners.locks import LockOwner
 from barnacle_trio.etf import EncodeError
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.support.beam import open_beam

@@ -22,11 +22,11 @@ from barnacle_trio import (
     run_once,
     serve_barnacle,
 )
-from barnacle_trio._global import member_names, name_table
-from barnacle_trio._global.lock_protocol import GLOBAL, GLOBAL_NAME_SERVER
-from barnacle_trio._global.merging import MergeCoordinator
+from barnacle_trio._beam.owners import member_names, name_table
+from barnacle_trio._beam.owners.lock_protocol import GLOBAL, GLOBAL_NAME_SERVER
+from barnacle_trio._beam.owners.merging import MergeCoordinator
+from barnacle_trio._beam.protocol.control import GEN_CALL, reply_to
 from barnacle_trio._status.render import render_text
-from barnacle_trio.distribution._protocol.control import GEN_CALL, reply_to
 from barnacle_trio.etf import EncodeError
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.support.cluster_lab import open_all

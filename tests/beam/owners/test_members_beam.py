@@ -414,7 +414,7 @@ async def test_names_shared_over_tls(tmp_path):
 
 
 async def test_unshared_beam_is_logged(caplog, monkeypatch):
-    monkeypatch.setattr("barnacle_trio._global.member.UNSHARED_WARNING_DELAY", 0.5)
+    monkeypatch.setattr("barnacle_trio._beam.owners.member.UNSHARED_WARNING_DELAY", 0.5)
     flags = ("-connect_all", "false")
     async with open_local_member("a") as a, open_beam(require_erlangs()[-1], flags=flags) as beam:
         await a.connect(beam.name)
@@ -465,7 +465,7 @@ async def test_member_that_starts_during_a_drain_runs_no_second_job(beam, nurser
         await until(lambda: old._runtime.cluster.work.stopped)
 
         # The merge, which introduces the old member, must end after the registration has begun.
-        monkeypatch.setattr("barnacle_trio._global.singletons.REGISTER_JITTER", 0)
+        monkeypatch.setattr("barnacle_trio._beam.owners.singletons.REGISTER_JITTER", 0)
         await new.connect(beam.name)
         nursery.start_soon(new.run_singleton, X, new_job)
         await until(lambda: len(events) == 3)

@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from barnacle_trio import Atom, NodeName, Pid, RemoteProtocolError
-from barnacle_trio._global import merging, messages
-from barnacle_trio._global.name_table import MAX_RESOLVER_BYTES, NameTable
-from barnacle_trio._global.partitions import (
+from barnacle_trio._beam.owners import merging, messages
+from barnacle_trio._beam.owners.name_table import MAX_RESOLVER_BYTES, NameTable
+from barnacle_trio._beam.owners.partitions import (
     DIAL_ORDER_WINDOW,
     LOSS_RETENTION,
     MAX_LOSS_REPORTS,

@@ -139,7 +139,7 @@ async def test_invalid_arguments():
 
 
 async def test_names_restored_after_reconnect(node, one, two, monkeypatch):
-    monkeypatch.setattr("barnacle_trio._global.names.WHEREIS_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("barnacle_trio._beam.owners.names.WHEREIS_TIMEOUT", WAIT_TIMEOUT)
     await connect_beams(one, two)
     for beam in (one, two):
         await node.connect(beam.name)

@@ -10,12 +10,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Down, Exit, ProcessDown, ProcessExit, RemoteError
+from barnacle_trio._beam.connections.cookie import Cookies
+from barnacle_trio._beam.connections.peers import Settings
+from barnacle_trio._beam.processes import inbox as inbox_module
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import UNFRAGMENTED_FLAGS, Flag
 from barnacle_trio._node.setup import MESSAGE_OVERHEAD_BYTES, run_node
-from barnacle_trio.distribution._connections.cookie import Cookies
-from barnacle_trio.distribution._connections.peers import Settings
-from barnacle_trio.distribution._processes import inbox as inbox_module
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import UNFRAGMENTED_FLAGS, Flag
 from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, encode
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from barnacle_trio.testing._memory import _MemoryInterface

@@ -7,7 +7,7 @@ import pytest
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Down, Pid
-from barnacle_trio.distribution._processes.inbox import LARGE_MESSAGE_BYTES, NO_MESSAGE, Inbox
+from barnacle_trio._beam.processes.inbox import LARGE_MESSAGE_BYTES, NO_MESSAGE, Inbox
 from barnacle_trio.testing import open_memory_nodes
 
 A = "a@127.0.0.1"

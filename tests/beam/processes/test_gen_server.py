@@ -8,7 +8,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, ConfigurationError, ImproperList, Pid, Reference
-from barnacle_trio.distribution._processes import gen_server
+from barnacle_trio._beam.processes import gen_server
 from tests.support.checkpoints import cancel_at_every_checkpoint
 from tests.support.gen_server_players import GEN_CALL, GEN_CAST, Recorder, down, echo, serving
 from tests.support.memory_pairs import A, B

@@ -9,7 +9,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, Down, Pid, ProcessDown, ProcessExit, RestartPolicy
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.gen_server_players import (
     KILLED,

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from trio.testing import wait_all_tasks_blocked
 
-from barnacle_trio.distribution._processes import group_leader
-from barnacle_trio.distribution._processes.group_leader import (
+from barnacle_trio._beam.processes import group_leader
+from barnacle_trio._beam.processes.group_leader import (
     decode_chardata,
     emulate_io_lib,
     handle_io_request,
 )
-from barnacle_trio.distribution._protocol.control import Send
+from barnacle_trio._beam.protocol.control import Send
 from barnacle_trio.etf import Atom, ImproperList
 from tests.support.terms import terms
 

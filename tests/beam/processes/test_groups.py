@@ -10,7 +10,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ConfigurationError, GroupChange
-from barnacle_trio.distribution._protocol import pg
+from barnacle_trio._beam.protocol import pg
 from barnacle_trio.etf import Atom, EncodeError, ImproperList, Limits, Map, Pid
 from barnacle_trio.etf._encode import canonical
 from barnacle_trio.testing import open_memory_nodes

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, Down, Exit, NodeName, Pid, ProcessExit
-from barnacle_trio.distribution._processes import table
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.fragments import Transfer
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, UNFRAGMENTED_FLAGS, Flag, frame
+from barnacle_trio._beam.processes import table
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.fragments import Transfer
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, UNFRAGMENTED_FLAGS, Flag, frame
 from barnacle_trio.etf import encode
 from tests.support.epmd_lab import read_all
 from tests.support.intruder import complete_handshake, open_intruder

@@ -5,8 +5,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import NodeName, PeerUnreachable, open_node
-from barnacle_trio.distribution._connections import send_queue as sending
-from barnacle_trio.distribution._protocol.frames import TICK
+from barnacle_trio._beam.connections import send_queue as sending
+from barnacle_trio._beam.protocol.frames import TICK
 from tests.support.beam import COOKIE, unique
 from tests.support.intruder import open_intruder, reachable_node
 from tests.support.process import WAIT_TIMEOUT

@@ -9,9 +9,9 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ConfigurationError, FixedPort, NodeName, RemoteProtocolError, open_node
-from barnacle_trio._errors import PeerUnreachable, ProcessDown, ProcessExit, RemoteError
-from barnacle_trio.distribution._processes import inbox as inbox_module
-from barnacle_trio.distribution._processes.inbox import Down
+from barnacle_trio._base.errors import PeerUnreachable, ProcessDown, ProcessExit, RemoteError
+from barnacle_trio._beam.processes import inbox as inbox_module
+from barnacle_trio._beam.processes.inbox import Down
 from barnacle_trio.epmd import Epmd
 from barnacle_trio.etf import Atom, EncodeError, Map
 from barnacle_trio.testing import MemoryNetwork

@@ -11,8 +11,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, Down, Exit, GlobalName, Pid, ProcessExit, open_node
-from barnacle_trio.distribution._connections import send_queue as sending
-from barnacle_trio.distribution._processes import signals
+from barnacle_trio._beam.connections import send_queue as sending
+from barnacle_trio._beam.processes import signals
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.beam import COOKIE, unique
 from tests.support.erlang import erlangs

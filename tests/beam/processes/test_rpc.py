@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import PeerUnreachable, ProcessDown, ProcessExit, RemoteError, open_node
-from barnacle_trio.distribution._processes import exposed as exposed_module
+from barnacle_trio._beam.processes import exposed as exposed_module
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from tests.support.beam import COOKIE, open_beam, unique
 from tests.support.process import until

@@ -11,8 +11,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ConfigurationError, PeerUnreachable, ProcessDown, ProcessExit, RemoteError
-from barnacle_trio.distribution._processes.pending import PendingReply
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._beam.processes.pending import PendingReply
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf import Atom, EncodeError, ImproperList, Pid
 from barnacle_trio.etf._speed import COMPILED
 from barnacle_trio.testing import open_memory_nodes
@@ -129,7 +129,7 @@ async def test_exceptions_reach_the_caller(nodes):
                 await a.rpc(b.name, "m", "fail", number)
             assert caught.value.kind == kind, error
             entries = [entry for entry in caught.value.stack if not is_python_frame(entry)]
-            assert entries == list(stack), error  # tests/remote checks the Python frames.
+            assert entries == list(stack), error  # tests/calls/remote checks the Python frames.
             got = caught.value.reason
             assert got == reason or (reason is None and got[0] is Atom("python_error"))
         with pytest.raises(EncodeError):

@@ -3,9 +3,9 @@
 import pytest
 
 from barnacle_trio import RemoteProtocolError, etf
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import parse
-from barnacle_trio.distribution._protocol.frames import MANDATORY_FLAGS, Flag, supports_aliases
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import parse
+from barnacle_trio._beam.protocol.frames import MANDATORY_FLAGS, Flag, supports_aliases
 from barnacle_trio.etf._decode import decode_bare
 
 OURS = etf.Pid(etf.Atom("py@127.0.0.1"), 1, 2, 3)

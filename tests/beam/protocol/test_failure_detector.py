@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from barnacle_trio.distribution._protocol.probes import (
+from barnacle_trio._beam.protocol.probes import (
     STALL_WINDOW,
     DetectorClock,
     Due,

@@ -7,15 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio.distribution._protocol import control, fragments
-from barnacle_trio.distribution._protocol.fragments import (
-    FRAGMENT_SIZE,
-    Lanes,
-    Reassembly,
-    is_fragment,
-)
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, FrameDecoder
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._beam.protocol import control, fragments
+from barnacle_trio._beam.protocol.fragments import FRAGMENT_SIZE, Lanes, Reassembly, is_fragment
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, FrameDecoder
 from barnacle_trio.etf import Atom, DecodeError, Fun, Limits, Pid, Reference
 
 HERE = Atom("a@127.0.0.1")

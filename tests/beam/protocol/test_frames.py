@@ -5,8 +5,8 @@ from itertools import cycle
 
 import pytest
 
-from barnacle_trio._errors import RemoteProtocolError
-from barnacle_trio.distribution._protocol.frames import MAX_FRAME_BYTES, TICK, FrameDecoder, frame
+from barnacle_trio._base.errors import RemoteProtocolError
+from barnacle_trio._beam.protocol.frames import MAX_FRAME_BYTES, TICK, FrameDecoder, frame
 
 
 def test_mixed_read_sizes():

@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, Down, Exit
-from barnacle_trio._errors import NodeName, PeerUnreachable, ProcessExit, RemoteProtocolError
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import OUR_FLAGS, UNFRAGMENTED_FLAGS, Flag
+from barnacle_trio._base.errors import NodeName, PeerUnreachable, ProcessExit, RemoteProtocolError
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, UNFRAGMENTED_FLAGS, Flag
 from barnacle_trio.epmd import lookup
 from barnacle_trio.etf._encode import encode_bare
 from tests.support.beam import COOKIE, unique

@@ -10,8 +10,8 @@ import trio
 
 from barnacle_trio.etf import encode
 from barnacle_trio.testing import open_memory_nodes
-from tests.jobs.test_protocol import job, open_session
-from tests.jobs.workers import BOSS, OK, ONE, open_shared_worker, sleep, warm_up
+from tests.calls.jobs.test_protocol import job, open_session
+from tests.calls.jobs.workers import BOSS, OK, ONE, open_shared_worker, sleep, warm_up
 
 
 async def test_job_that_crosses_the_start_of_a_drain_does_not_run(autojump_clock):

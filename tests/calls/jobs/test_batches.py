@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError
-from tests.jobs.workers import ONE, counts, open_shared_worker, open_workers, results
+from tests.calls.jobs.workers import ONE, counts, open_shared_worker, open_workers, results
 
 
 class Recorder:

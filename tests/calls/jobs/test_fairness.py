@@ -5,7 +5,7 @@ import itertools
 import pytest
 import trio
 
-from tests.jobs.workers import (
+from tests.calls.jobs.workers import (
     ONE,
     counts,
     open_shared_worker,

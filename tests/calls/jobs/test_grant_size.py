@@ -2,14 +2,14 @@
 
 import pytest
 
-from barnacle_trio._jobs import grant_size
-from barnacle_trio._jobs.grant_size import (
+from barnacle_trio._calls.jobs import grant_size
+from barnacle_trio._calls.jobs.grant_size import (
     MAX_ANSWER_BYTES,
     MAX_QUEUE_SECONDS,
     MAX_TRANSFER_SECONDS,
     GrantSize,
 )
-from barnacle_trio._jobs.protocol import SHARED_MESSAGE_BYTES
+from barnacle_trio._calls.jobs.protocol import SHARED_MESSAGE_BYTES
 
 TOTAL = 400
 PROMPT = 0.02

@@ -9,13 +9,13 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import ConfigurationError, ProcessDown, ProcessExit, RemoteError, open_node
-from barnacle_trio._errors import NodeCrashed
-from barnacle_trio._jobs.dispatcher import LOST_BACKOFF
+from barnacle_trio._base.errors import NodeCrashed
+from barnacle_trio._calls.jobs.dispatcher import LOST_BACKOFF
 from barnacle_trio._status.render import render_text
 from barnacle_trio.etf import Atom, DecodeError, EncodeError
 from barnacle_trio.metrics import prometheus_text
 from barnacle_trio.testing import open_memory_nodes
-from tests.jobs.workers import (
+from tests.calls.jobs.workers import (
     BOSS,
     BUSY,
     ERROR,
@@ -511,8 +511,8 @@ async def test_waiting_for_a_node_and_a_process(autojump_clock, nursery):
 
 
 async def test_slots_do_not_use_up_the_memberships_of_a_node(autojump_clock, monkeypatch):
-    monkeypatch.setattr("barnacle_trio.distribution._protocol.pg.MAX_MEMBERSHIPS", 200)
-    monkeypatch.setattr("barnacle_trio._jobs.worker.MAX_SLOT_MEMBERSHIPS", 100)
+    monkeypatch.setattr("barnacle_trio._beam.protocol.pg.MAX_MEMBERSHIPS", 200)
+    monkeypatch.setattr("barnacle_trio._calls.jobs.worker.MAX_SLOT_MEMBERSHIPS", 100)
 
     async with open_shared_worker(sleep, max_concurrent=10) as (boss, _, node, _, nursery):
         assert len(await boss.group_members("pg", Atom("work"))) == 10

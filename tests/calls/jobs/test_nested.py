@@ -7,9 +7,16 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError
-from barnacle_trio._jobs import scheduler
-from barnacle_trio._jobs.queue_items import JobRequest
-from tests.jobs.workers import counts, open_shared_worker, open_workers, results, sleep, warm_up
+from barnacle_trio._calls.jobs import scheduler
+from barnacle_trio._calls.jobs.queue_items import JobRequest
+from tests.calls.jobs.workers import (
+    counts,
+    open_shared_worker,
+    open_workers,
+    results,
+    sleep,
+    warm_up,
+)
 from tests.support.process import until
 
 
@@ -236,7 +243,7 @@ async def test_waiting_jobs_leave_threads_for_nested_jobs(monkeypatch):
     def work(node, _number):
         return trio.from_thread.run(node.run_job, "late", -1)
 
-    monkeypatch.setattr("barnacle_trio._jobs.worker.MAX_SUSPENDED_THREADS", 3)
+    monkeypatch.setattr("barnacle_trio._calls.jobs.worker.MAX_SUSPENDED_THREADS", 3)
     async with (
         open_shared_worker(work) as (boss, _, worker, _, nursery),
         boss.run_jobs("work", range(6)) as done,
@@ -270,7 +277,7 @@ async def test_endless_recursion_fails(autojump_clock, monkeypatch):
     async def work(node, depth):
         return await node.run_job("work", depth + 1)
 
-    monkeypatch.setattr("barnacle_trio._jobs.sessions.HARD_SUSPENDED_LIMIT", 20)
+    monkeypatch.setattr("barnacle_trio._calls.jobs.sessions.HARD_SUSPENDED_LIMIT", 20)
     async with open_shared_worker(work) as (boss, _, worker, _, _):
         with pytest.raises(RemoteError, match="system_limit"):
             await boss.run_job("work", 0)

@@ -4,11 +4,16 @@ import pytest
 import trio
 
 from barnacle_trio import remote
-from barnacle_trio._jobs import protocol
-from barnacle_trio._jobs.protocol import decode_payload, encode_payload, pack_payload, payload_term
+from barnacle_trio._calls.jobs import protocol
+from barnacle_trio._calls.jobs.protocol import (
+    decode_payload,
+    encode_payload,
+    pack_payload,
+    payload_term,
+)
 from barnacle_trio.etf import DecodeError, EncodeError, Limits, decode, encode
 from barnacle_trio.etf._encode import LARGE_BINARY_BYTES, as_binary
-from tests.jobs.workers import OK, echo, open_shared_worker
+from tests.calls.jobs.workers import OK, echo, open_shared_worker
 
 LARGE = bytes(range(256)) * (LARGE_BINARY_BYTES // 100)
 TERMS = {

@@ -8,13 +8,13 @@ import pytest
 import trio
 
 from barnacle_trio import ProcessDown, ProcessExit, RemoteError
-from barnacle_trio._jobs import scheduler
-from barnacle_trio._jobs.dispatcher import BUSY_BACKOFF, LOST_BACKOFF
+from barnacle_trio._calls.jobs import scheduler
+from barnacle_trio._calls.jobs.dispatcher import BUSY_BACKOFF, LOST_BACKOFF
 from barnacle_trio._node.open import MAX_MESSAGE
 from barnacle_trio._node.setup import message_limits
 from barnacle_trio.etf import Atom, ImproperList
 from barnacle_trio.testing import open_memory_nodes
-from tests.jobs.workers import (
+from tests.calls.jobs.workers import (
     BOSS,
     BUSY,
     OK,

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from barnacle_trio import ProcessExit
-from barnacle_trio._jobs import sessions
-from barnacle_trio._jobs.scheduler import GRANT_TIMEOUT
+from barnacle_trio._calls.jobs import sessions
+from barnacle_trio._calls.jobs.scheduler import GRANT_TIMEOUT
 from barnacle_trio.etf import Atom, decode, encode
-from tests.jobs.workers import OK, counts, open_shared_worker, sleep
+from tests.calls.jobs.workers import OK, counts, open_shared_worker, sleep
 from tests.support.beam import COOKIE, unique
 from tests.support.process import run_program, until
 

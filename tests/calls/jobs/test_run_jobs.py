@@ -11,9 +11,17 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError, aio
-from barnacle_trio._jobs import bulk
+from barnacle_trio._calls.jobs import bulk
 from barnacle_trio.etf import EncodeError
-from tests.jobs.workers import ONE, counts, echo, open_shared_worker, open_workers, results, sleep
+from tests.calls.jobs.workers import (
+    ONE,
+    counts,
+    echo,
+    open_shared_worker,
+    open_workers,
+    results,
+    sleep,
+)
 from tests.support.beam import COOKIE, unique
 
 

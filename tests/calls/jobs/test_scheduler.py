@@ -5,12 +5,12 @@ import math
 
 import pytest
 
-from barnacle_trio._jobs.backpressure import Backpressure
-from barnacle_trio._jobs.fair_queue import FairQueue
-from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
-from barnacle_trio._jobs.protocol import Level
-from barnacle_trio._jobs.queue_items import JobRequest, Lane, Reservation
-from barnacle_trio._jobs.scheduler import GRANT_TIMEOUT, Scheduler
+from barnacle_trio._calls.jobs.backpressure import Backpressure
+from barnacle_trio._calls.jobs.fair_queue import FairQueue
+from barnacle_trio._calls.jobs.pipeline import AHEAD_TIMEOUT
+from barnacle_trio._calls.jobs.protocol import Level
+from barnacle_trio._calls.jobs.queue_items import JobRequest, Lane, Reservation
+from barnacle_trio._calls.jobs.scheduler import GRANT_TIMEOUT, Scheduler
 
 
 class Worker:

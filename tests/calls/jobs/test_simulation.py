@@ -8,12 +8,12 @@ from collections import Counter
 
 import pytest
 
-from barnacle_trio._jobs.backpressure import Backpressure
-from barnacle_trio._jobs.dispatcher import Dispatcher
-from barnacle_trio._jobs.pending import PendingJob, ReceivedGrant, RetryPolicy
-from barnacle_trio._jobs.protocol import SHARED_MESSAGE_BYTES, Level
-from barnacle_trio._jobs.queue_items import JobRequest, Lane, Reservation
-from barnacle_trio._jobs.scheduler import Scheduler
+from barnacle_trio._calls.jobs.backpressure import Backpressure
+from barnacle_trio._calls.jobs.dispatcher import Dispatcher
+from barnacle_trio._calls.jobs.pending import PendingJob, ReceivedGrant, RetryPolicy
+from barnacle_trio._calls.jobs.protocol import SHARED_MESSAGE_BYTES, Level
+from barnacle_trio._calls.jobs.queue_items import JobRequest, Lane, Reservation
+from barnacle_trio._calls.jobs.scheduler import Scheduler
 from barnacle_trio.etf import Atom, Pid
 
 JOBS = 300
@@ -199,7 +199,7 @@ class SimulatedSubmitter:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_every_job_runs_exactly_once(seed, monkeypatch):
-    monkeypatch.setattr("barnacle_trio._jobs.roster.random", random.Random(seed))
+    monkeypatch.setattr("barnacle_trio._calls.jobs.roster.random", random.Random(seed))
     world = World(seed)
     rng = world.random
     workers = [SimulatedWorker(world, number) for number in range(rng.randint(1, 4))]

@@ -3,7 +3,7 @@
 import math
 from functools import partial
 
-from barnacle_trio._jobs.timers import MAX_EXTRA_CANCELLED, Timers
+from barnacle_trio._calls.jobs.timers import MAX_EXTRA_CANCELLED, Timers
 
 
 def test_timers_expire_in_order():

@@ -5,12 +5,12 @@ import math
 import trio
 
 from barnacle_trio import remote
+from barnacle_trio._calls.jobs import bulk
+from barnacle_trio._calls.jobs.protocol import Level
+from barnacle_trio._calls.jobs.queue_items import Turn
+from barnacle_trio._calls.jobs.turn_size import TurnSize
 from barnacle_trio._execution import shared_tasks
-from barnacle_trio._jobs import bulk
-from barnacle_trio._jobs.protocol import Level
-from barnacle_trio._jobs.queue_items import Turn
-from barnacle_trio._jobs.turn_size import TurnSize
-from tests.remote.shop import open_cluster
+from tests.calls.remote.shop import open_cluster
 
 
 def settled_size(*, seconds_per_job, handover_seconds):

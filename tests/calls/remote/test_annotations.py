@@ -1,7 +1,7 @@
 """Annotations of functions that Python evaluates late."""
 
 from barnacle_trio import remote
-from tests.remote.shop import ONE, open_cluster
+from tests.calls.remote.shop import ONE, open_cluster
 
 FORWARD_REFERENCES = """
 from dataclasses import dataclass

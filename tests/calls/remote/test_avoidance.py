@@ -12,9 +12,9 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError, remote
-from barnacle_trio._jobs.avoidance import MAX_TRIAL_INTERVAL, Avoidance
-from tests.remote.shop import read
-from tests.remote.test_versions import named, open_versions, version
+from barnacle_trio._calls.jobs.avoidance import MAX_TRIAL_INTERVAL, Avoidance
+from tests.calls.remote.shop import read
+from tests.calls.remote.test_versions import named, open_versions, version
 
 FIRST, SECOND = "w0@h", "w1@h"
 BAD_INPUT = -1
@@ -25,7 +25,7 @@ FEW_CALLS = 25
 @pytest.fixture(autouse=True)
 def _seed_choice_of_worker(monkeypatch):
     """A caller chooses among idle workers at random, which can delay a trial that is due."""
-    monkeypatch.setattr("barnacle_trio._jobs.roster.random", random.Random(0))
+    monkeypatch.setattr("barnacle_trio._calls.jobs.roster.random", random.Random(0))
 
 
 @remote(raises=KeyError)

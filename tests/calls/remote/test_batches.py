@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, ProcessDown, RemoteError, aio, in_process, remote
-from tests.remote.shop import ONE, TWO, nap, open_cluster, read, tokens
+from tests.calls.remote.shop import ONE, TWO, nap, open_cluster, read, tokens
 
 
 class Negative(ValueError):

@@ -21,7 +21,17 @@ from barnacle_trio import (
 )
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
-from tests.remote.shop import CALLER, ONE, ORDER, TWO, Order, discount, nap, open_cluster, tokens
+from tests.calls.remote.shop import (
+    CALLER,
+    ONE,
+    ORDER,
+    TWO,
+    Order,
+    discount,
+    nap,
+    open_cluster,
+    tokens,
+)
 
 
 def test_direct_call_refuses_only_the_option_node():

@@ -34,11 +34,11 @@ from barnacle_trio import (
     propagate_context,
     remote,
 )
-from barnacle_trio._util.propagation import variables
+from barnacle_trio._base.propagation import variables
 from barnacle_trio.etf import EncodeError
 from barnacle_trio.metrics import prometheus_text
-from tests.remote.clients import in_each_client, worker  # noqa: F401 - a fixture
-from tests.remote.shop import ORDER, Order, OutOfStock, discount, read, split, tokens
+from tests.calls.remote.clients import in_each_client, worker  # noqa: F401 - a fixture
+from tests.calls.remote.shop import ORDER, Order, OutOfStock, discount, read, split, tokens
 from tests.support.lifetimes import tracking_resources
 
 pytestmark = pytest.mark.real_time
@@ -696,7 +696,7 @@ async def test_generator_waits_for_its_reader_and_ends_with_the_block(client, ki
 
 @in_each_client
 async def test_item_may_be_larger_than_a_mailbox(client, monkeypatch):
-    monkeypatch.setattr("barnacle_trio.distribution._processes.inbox.MAX_MAILBOX_BYTES", 10_000)
+    monkeypatch.setattr("barnacle_trio._beam.processes.inbox.MAX_MAILBOX_BYTES", 10_000)
     sizes = [1] * 20 + [500_000, 1]
 
     @remote

@@ -8,7 +8,7 @@ import pytest
 from pydantic import Field
 
 from barnacle_trio import ConfigurationError, RemoteError, remote
-from tests.remote.shop import open_cluster, read
+from tests.calls.remote.shop import open_cluster, read
 
 
 @remote

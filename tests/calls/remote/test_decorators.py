@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, RemoteError, remote
-from barnacle_trio._remote.function import with_max_concurrent
-from tests.remote.shop import ONE, open_cluster, read
+from barnacle_trio._calls.remote.function import with_max_concurrent
+from tests.calls.remote.shop import ONE, open_cluster, read
 
 wrapt = pytest.importorskip("wrapt", reason="it needs wrapt (pip install wrapt)")
 

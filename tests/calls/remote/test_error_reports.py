@@ -14,13 +14,13 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 from barnacle_trio import RemoteError, propagate_context, remote
+from barnacle_trio._base import propagation
+from barnacle_trio._calls.remote.function import with_max_concurrent
 from barnacle_trio._execution.failure_log import INTERVAL_SECONDS, MAX_ERRORS_PER_INTERVAL
-from barnacle_trio._remote.function import with_max_concurrent
-from barnacle_trio._util import propagation
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote import buggy
-from tests.remote.buggy import request_id
-from tests.remote.shop import open_cluster, read
+from tests.calls.remote import buggy
+from tests.calls.remote.buggy import request_id
+from tests.calls.remote.shop import open_cluster, read
 from tests.support.process import until
 
 

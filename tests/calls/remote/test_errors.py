@@ -9,7 +9,7 @@ import trio
 
 from barnacle_trio import Atom, ProcessDown, RemoteError, remote
 from barnacle_trio._execution.stacks import from_stack
-from tests.remote.shop import ONE, ORDER, TWO, Order, OutOfStock, discount, open_cluster, read
+from tests.calls.remote.shop import ONE, ORDER, TWO, Order, OutOfStock, discount, open_cluster, read
 
 
 def price_of(item):

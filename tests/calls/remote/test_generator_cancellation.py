@@ -12,8 +12,8 @@ import pytest
 import sniffio
 import trio
 
-from barnacle_trio._errors import leaf_exceptions
-from tests.remote.test_generator_nurseries import (
+from barnacle_trio._base.errors import leaf_exceptions
+from tests.calls.remote.test_generator_nurseries import (
     echo,
     for_this_library,
     on_each_library,

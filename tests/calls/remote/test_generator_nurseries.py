@@ -15,10 +15,10 @@ import trio
 from opentelemetry.trace import StatusCode
 
 from barnacle_trio import aio, remote
-from barnacle_trio._errors import leaf_exceptions
+from barnacle_trio._base.errors import leaf_exceptions
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote.test_error_reports import sentry_events  # noqa: F401 - a fixture
-from tests.remote.test_tracing import recorder, span  # noqa: F401 - a fixture
+from tests.calls.remote.test_error_reports import sentry_events  # noqa: F401 - a fixture
+from tests.calls.remote.test_tracing import recorder, span  # noqa: F401 - a fixture
 
 on_each_library = pytest.mark.parametrize("library", ["trio", "asyncio"])
 

@@ -9,7 +9,7 @@ import trio
 from anyio.from_thread import start_blocking_portal
 
 from barnacle_trio import Atom, ProcessDown, open_node, remote
-from tests.remote.clients import COOKIE, Worker, in_each_client
+from tests.calls.remote.clients import COOKIE, Worker, in_each_client
 from tests.support.beam import unique
 
 pytestmark = pytest.mark.real_time

@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, NotServedError, Overloaded, remote
-from barnacle_trio._jobs import bulk
-from barnacle_trio._jobs.dispatcher import NO_WORKER_WARNING_DELAY
+from barnacle_trio._calls.jobs import bulk
+from barnacle_trio._calls.jobs.dispatcher import NO_WORKER_WARNING_DELAY
+from tests.calls.remote.shop import CALLER, ONE, nap, open_cluster, read
+from tests.calls.remote.test_versions import named, open_versions
 from tests.lab.calls.network import Network
-from tests.remote.shop import CALLER, ONE, nap, open_cluster, read
-from tests.remote.test_versions import named, open_versions
 
 
 async def test_frozen_worker_causes_one_timeout_and_returns(autojump_clock):

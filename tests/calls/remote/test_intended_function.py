@@ -7,11 +7,11 @@ from types import ModuleType
 import pytest
 
 from barnacle_trio import Atom, RemoteError, remote
-from barnacle_trio._remote.declaration import read_declaration
+from barnacle_trio._calls.remote.declaration import read_declaration
 from barnacle_trio.cli._call import _any_call, declare
 from barnacle_trio.etf import decode, encode
-from tests.remote.shop import read
-from tests.remote.test_versions import open_versions, tally
+from tests.calls.remote.shop import read
+from tests.calls.remote.test_versions import open_versions, tally
 
 PRELUDE = """
 from collections.abc import AsyncIterator

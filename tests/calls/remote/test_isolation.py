@@ -8,7 +8,7 @@ from contextvars import ContextVar
 import pytest
 
 from barnacle_trio import aio, remote
-from tests.remote.shop import open_cluster, read
+from tests.calls.remote.shop import open_cluster, read
 
 user = ContextVar("user")
 user.set("import")

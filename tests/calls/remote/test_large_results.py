@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from barnacle_trio import DecodeError, RemoteError, open_node, remote
-from tests.remote.shop import read
+from tests.calls.remote.shop import read
 from tests.support.beam import COOKIE, unique
 
 LIMIT = 1_000_000

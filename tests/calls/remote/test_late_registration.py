@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, ConfigurationError, propagate_context, remote
-from barnacle_trio._remote.propagation import MAX_VALUE_BYTES, MAX_WAITING_VALUES
-from barnacle_trio._util.context_reads import TOOL_IDS
-from barnacle_trio._util.propagation import current_values, set_values, variables
-from tests.remote.shop import open_cluster
+from barnacle_trio._base.context_reads import TOOL_IDS
+from barnacle_trio._base.propagation import current_values, set_values, variables
+from barnacle_trio._calls.remote.propagation import MAX_VALUE_BYTES, MAX_WAITING_VALUES
+from tests.calls.remote.shop import open_cluster
 
 TENANTS = ["ann", "bob", "eve"]
 

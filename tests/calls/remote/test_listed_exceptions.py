@@ -16,8 +16,8 @@ import trio
 from pydantic_core import PydanticCustomError
 
 from barnacle_trio import ConfigurationError, ConversionError, RemoteError, remote
-from barnacle_trio._remote.protocol import ARGS, KWARGS
-from tests.remote.shop import ONE, nap, open_cluster, read
+from barnacle_trio._calls.remote.protocol import ARGS, KWARGS
+from tests.calls.remote.shop import ONE, nap, open_cluster, read
 
 
 def import_or_skip(module):

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError
-from tests.remote.shop import CALLER, ONE, TWO, discount, nap, open_cluster, tokens
+from tests.calls.remote.shop import CALLER, ONE, TWO, discount, nap, open_cluster, tokens
 
 
 async def test_workers_are_sorted_and_listed_once(autojump_clock):

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from barnacle_trio import Topic, open_pubsub
-from tests.remote.shop import ONE, open_cluster, read
+from tests.calls.remote.shop import ONE, open_cluster, read
 from tests.support.cli_lab import output, serving
 from tests.support.platforms import needs_python_3_15
 
@@ -15,7 +15,7 @@ pytestmark = needs_python_3_15("frozendict, sentinel and extra_items")
 
 @pytest.fixture
 def module():
-    return importlib.import_module("tests.remote.new_types")
+    return importlib.import_module("tests.calls.remote.new_types")
 
 
 async def test_call_and_stream(module):

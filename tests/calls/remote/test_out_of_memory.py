@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import ProcessDown, remote
-from barnacle_trio._jobs import protocol
+from barnacle_trio._calls.jobs import protocol
 
 WORKERS = ["w1@memory", "w2@memory", "w3@memory"]
 LARGE = bytes(200_000)

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from barnacle_trio import open_node
-from barnacle_trio._jobs import protocol
+from barnacle_trio._calls.jobs import protocol
+from tests.calls.remote.test_out_of_memory import LARGE, Cluster
 from tests.project.test_elixir_remote import compiled, elixir, environment  # noqa: F401 - fixtures
-from tests.remote.test_out_of_memory import LARGE, Cluster
 from tests.support.beam import COOKIE, unique
 from tests.support.process import until
 

@@ -17,8 +17,8 @@ from barnacle_trio import (
     remote,
 )
 from barnacle_trio._execution.executor import CANCELLED
+from tests.calls.remote.shop import CALLER, ONE, TWO, nap, open_cluster, tokens
 from tests.execution.test_process_series import Script
-from tests.remote.shop import CALLER, ONE, TWO, nap, open_cluster, tokens
 from tests.support.beam import COOKIE, unique
 
 

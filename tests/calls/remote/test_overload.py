@@ -15,14 +15,14 @@ import pytest
 import trio
 
 from barnacle_trio import JobTimeoutError, Overloaded, ProcessDown, current_node, remote
-from barnacle_trio._jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALLS
-from barnacle_trio._jobs.dispatcher import FEW_WORKERS
-from barnacle_trio._jobs.scheduler import OVERLOAD_RUN_TIMES, Scheduler
-from barnacle_trio._jobs.worker import DEADLOCK_WARNING_DELAY
+from barnacle_trio._calls.jobs.backpressure import MAX_PAUSE_SECONDS, MIN_WAITING_CALLS
+from barnacle_trio._calls.jobs.dispatcher import FEW_WORKERS
+from barnacle_trio._calls.jobs.scheduler import OVERLOAD_RUN_TIMES, Scheduler
+from barnacle_trio._calls.jobs.worker import DEADLOCK_WARNING_DELAY
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
-from tests.remote.test_versions import open_versions
+from tests.calls.remote.shop import CALLER, ONE, TWO, open_cluster, read
+from tests.calls.remote.test_versions import open_versions
 
 RUN_TIME = 0.1
 

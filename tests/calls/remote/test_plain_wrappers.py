@@ -13,10 +13,10 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError, remote
-from barnacle_trio._jobs.protocol import plain_group
+from barnacle_trio._calls.jobs.protocol import plain_group
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
-from tests.remote.shop import open_cluster, read
+from tests.calls.remote.shop import open_cluster, read
 from tests.support.process import WAIT_TIMEOUT
 
 wrapper_thread = ContextVar("wrapper_thread", default=None)

@@ -16,10 +16,10 @@ from barnacle_trio import (
     propagate_context,
     remote,
 )
-from barnacle_trio._remote.propagation import MAX_VALUE_BYTES, add_context
-from barnacle_trio._util.propagation import current_values, set_values, variables
+from barnacle_trio._base.propagation import current_values, set_values, variables
+from barnacle_trio._calls.remote.propagation import MAX_VALUE_BYTES, add_context
 from barnacle_trio.testing import open_client
-from tests.remote.request_ids import (
+from tests.calls.remote.request_ids import (
     FUNCTIONS,
     STREAMS,
     fail,
@@ -30,7 +30,7 @@ from tests.remote.request_ids import (
     process_stream,
     request_id,
 )
-from tests.remote.shop import open_cluster, read
+from tests.calls.remote.shop import open_cluster, read
 from tests.support.process import until
 
 # After two different values comes none, which must not reveal the value of an earlier call.

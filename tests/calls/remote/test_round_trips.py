@@ -7,13 +7,13 @@ import pytest
 import trio
 
 from barnacle_trio import ProcessDown, remote
+from barnacle_trio._calls.jobs import bulk, protocol
+from barnacle_trio._calls.jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._execution import executor, shared_tasks
-from barnacle_trio._jobs import bulk, protocol
-from barnacle_trio._jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import _memory
+from tests.calls.remote.shop import CALLER, read, tokens
 from tests.lab.calls.network import Network, Pipe
-from tests.remote.shop import CALLER, read, tokens
 
 ROUND_TRIP = 0.02
 RUN_TIME = 0.005

@@ -8,7 +8,7 @@ import trio
 
 from barnacle_trio import Atom, Overloaded, ProcessDown, RemoteError, remote
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote.shop import CALLER, ONE, TWO, open_cluster, read
+from tests.calls.remote.shop import CALLER, ONE, TWO, open_cluster, read
 
 
 class Sleeper:

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, ConversionError, NotServedError, ProcessDown, RemoteError, remote
-from tests.remote.shop import ONE, ORDER, TWO, open_cluster, read, split, tokens
+from tests.calls.remote.shop import ONE, ORDER, TWO, open_cluster, read, split, tokens
 
 TOKENS_GROUP = (Atom("stream"), Atom("remote:tokens"))
 
@@ -277,7 +277,7 @@ async def test_plain_function_can_return_the_items_of_an_async_declaration():
 
 
 async def test_limit_of_open_streams_is_explained(monkeypatch):
-    monkeypatch.setattr("barnacle_trio._streams.server.MAX_STREAMS", 1)
+    monkeypatch.setattr("barnacle_trio._calls.streams.server.MAX_STREAMS", 1)
     async with open_cluster(tokens) as (caller, _), caller.stream(tokens, "a", pause=1000):
         with pytest.raises(
             RemoteError, match=r"system_limit: tokens\(\) has too many open streams"
@@ -286,7 +286,7 @@ async def test_limit_of_open_streams_is_explained(monkeypatch):
 
 
 async def test_item_that_finds_the_mailbox_full_is_an_error(monkeypatch, autojump_clock):
-    monkeypatch.setattr("barnacle_trio._remote.stream_attempt.MAX_MAILBOX", 2)
+    monkeypatch.setattr("barnacle_trio._calls.remote.stream_attempt.MAX_MAILBOX", 2)
     async with (
         open_cluster(tokens) as (caller, _),
         caller.stream(tokens, "a b c d", pause=1) as items,

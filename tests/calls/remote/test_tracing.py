@@ -13,8 +13,17 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from barnacle_trio import Atom, RemoteError, aio, remote
-from barnacle_trio._remote.tracing import start_client_span
-from tests.remote.shop import ORDER, OutOfStock, discount, nap, open_cluster, read, split, tokens
+from barnacle_trio._calls.remote.tracing import start_client_span
+from tests.calls.remote.shop import (
+    ORDER,
+    OutOfStock,
+    discount,
+    nap,
+    open_cluster,
+    read,
+    split,
+    tokens,
+)
 from tests.support.process import PYTHON, run_program, until
 
 
@@ -143,7 +152,7 @@ async def test_both_spans_record_the_exception(recorder):
     assert [span.status.status_code for span in spans] == [trace.StatusCode.ERROR] * 6
     assert [event.name for span in spans for event in span.events] == ["exception"] * 6
     types = [span.attributes["error.type"] for span in spans]
-    assert types == ["tests.remote.shop.OutOfStock"] * 4 + ["ValueError"] * 2
+    assert types == ["tests.calls.remote.shop.OutOfStock"] * 4 + ["ValueError"] * 2
 
 
 async def test_abandoned_calls_end_their_spans(recorder, autojump_clock):
@@ -170,7 +179,7 @@ def test_nothing_is_sent_without_a_provider():
 
 WITHOUT_TRACING = """
 import sys, trio
-from tests.remote.shop import nap, open_cluster
+from tests.calls.remote.shop import nap, open_cluster
 
 async def main():
     async with open_cluster(nap) as (caller, _):

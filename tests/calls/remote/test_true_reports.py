@@ -7,7 +7,7 @@ import trio
 
 from barnacle_trio import ProcessDown, open_barnacle, remote
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote.shop import CALLER, ONE, TWO, nap
+from tests.calls.remote.shop import CALLER, ONE, TWO, nap
 
 
 @remote

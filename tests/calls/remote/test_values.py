@@ -18,8 +18,8 @@ from barnacle_trio import (
     open_node,
     remote,
 )
+from tests.calls.remote.shop import open_cluster, read
 from tests.conversion.values import Point, atom_map
-from tests.remote.shop import open_cluster, read
 from tests.support.beam import COOKIE, unique
 
 Points = Point | list["Points"]

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, ConfigurationError, ConversionError, RemoteError, remote
-from barnacle_trio._remote.declaration import MAX_DECLARATION_BYTES, read_declaration
+from barnacle_trio._calls.remote.declaration import MAX_DECLARATION_BYTES, read_declaration
 from barnacle_trio.etf import decode, encode
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
-from tests.remote.shop import CALLER, read
+from tests.calls.remote.shop import CALLER, read
 
 
 def version(signature, *, module="shop", body="return repr(sorted(locals().items()))"):

@@ -8,9 +8,17 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, ConfigurationError, ProcessDown, RemoteError, open_node, remote
-from tests.remote import worker_program
-from tests.remote.shop import nap, read
-from tests.remote.worker_program import COOKIE, Negative, Origin, compute, count, predict, work
+from tests.calls.remote import worker_program
+from tests.calls.remote.shop import nap, read
+from tests.calls.remote.worker_program import (
+    COOKIE,
+    Negative,
+    Origin,
+    compute,
+    count,
+    predict,
+    work,
+)
 from tests.support.process import PYTHON, ROOT, run_program, until
 
 pytestmark = pytest.mark.slow

@@ -11,11 +11,11 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, ProcessDown, RemoteError, aio, in_process
+from barnacle_trio._beam.processes import table
+from barnacle_trio._calls.streams import server
 from barnacle_trio._execution import limit, process_executor, process_pool, thread_executor
-from barnacle_trio._streams import server
-from barnacle_trio.distribution._processes import table
 from barnacle_trio.testing import open_memory_nodes
-from tests.streams.test_streams import count, read, serving
+from tests.calls.streams.test_streams import count, read, serving
 from tests.support.beam import COOKIE, unique
 from tests.support.memory_pairs import A, B
 from tests.support.process import KILL_SIGNAL, is_running, until, until_gone

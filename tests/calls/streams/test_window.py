@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from barnacle_trio import remote
-from barnacle_trio._streams import window
+from barnacle_trio._calls.streams import window
 from barnacle_trio.testing import open_memory_nodes
 from barnacle_trio.testing._memory import _MemoryPipe
 from tests.support.memory_pairs import A, B
@@ -151,7 +151,7 @@ async def test_grown_stream_finishes_in_order_during_a_drain(far, nursery, autoj
 
 
 async def test_server_that_ignores_credit_is_read_with_calls(far, monkeypatch, autojump_clock):
-    monkeypatch.setattr("barnacle_trio._streams.server.Stream.add_credit", lambda *_: None)
+    monkeypatch.setattr("barnacle_trio._calls.streams.server.Stream.add_credit", lambda *_: None)
     async with far.open(20) as items:
         assert [number async for number, _data in items] == list(range(20))
 

@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, RemoteError, current_node, open_node, remote
-from barnacle_trio._function_table.render import render_table
-from barnacle_trio._node import function_survey
+from barnacle_trio._calls.table.render import render_table
+from barnacle_trio._node.monitoring import function_survey
 from barnacle_trio._node.node import runtime_of
-from tests.remote.shop import (
+from tests.calls.remote.shop import (
     CALLER,
     ONE,
     ORDER,

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from barnacle_trio._function_table.counters import BUCKET_BOUNDS, Counters, Durations, percentile
-from barnacle_trio._node.function_metrics import EXPORTED_BOUNDS
+from barnacle_trio._calls.table.counters import BUCKET_BOUNDS, Counters, Durations, percentile
+from barnacle_trio._node.monitoring.function_metrics import EXPORTED_BOUNDS
 
 
 def durations_of(values):

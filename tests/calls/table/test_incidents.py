@@ -13,11 +13,11 @@ import pytest
 import trio
 
 from barnacle_trio import Node, RemoteError, current_node, open_node, remote
-from barnacle_trio._function_table.render import add_to_snapshot, render_table
+from barnacle_trio._calls.table.render import add_to_snapshot, render_table
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.cli import _functions as command
+from tests.calls.remote.shop import ONE, TWO, open_cluster
 from tests.metrics.test_metrics import metric_value
-from tests.remote.shop import ONE, TWO, open_cluster
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import barnacle, environ, serving
 from tests.support.page_client import see

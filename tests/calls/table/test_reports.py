@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from barnacle_trio._function_table.merge import merge
-from barnacle_trio._function_table.render import add_to_snapshot, render_table
-from barnacle_trio._function_table.report import (
+from barnacle_trio._calls.table.merge import merge
+from barnacle_trio._calls.table.render import add_to_snapshot, render_table
+from barnacle_trio._calls.table.report import (
     MAX_FUNCTIONS,
     Activity,
     Declared,

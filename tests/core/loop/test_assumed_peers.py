@@ -15,10 +15,10 @@ from barnacle_trio import (
     open_barnacle,
     run_once,
 )
-from barnacle_trio._barnacle import assumed_peers
-from barnacle_trio._errors import WrongNode
+from barnacle_trio._base.errors import WrongNode
+from barnacle_trio._core.loop import assumed_peers
+from barnacle_trio._core.strategy import DiscoveryWarmingUp
 from barnacle_trio._status.conditions import MISSING
-from barnacle_trio._strategy import DiscoveryWarmingUp
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
 from tests.support.barnacles import open_world
 

@@ -17,7 +17,7 @@ from barnacle_trio import (
     ShutDown,
     custom_transport,
 )
-from barnacle_trio._errors import BarnacleCrashed, BarnaclePaused, DiscoveryError
+from barnacle_trio._base.errors import BarnacleCrashed, BarnaclePaused, DiscoveryError
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, C, clean_up_in, open_connected, open_world, settle
 from tests.support.checkpoints import cancel_at_every_checkpoint

@@ -13,7 +13,7 @@ from barnacle_trio import (
     open_barnacle,
     run_once,
 )
-from barnacle_trio._transport import supports
+from barnacle_trio._core.transport import supports
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B
 

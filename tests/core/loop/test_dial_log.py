@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import DiscoveryError, PeerUnreachable
-from barnacle_trio._errors import CookieRejected
+from barnacle_trio._base.errors import CookieRejected
 from barnacle_trio.testing import FakeTransport
 from tests.support.barnacles import A, B, open_connected, open_world
 

@@ -3,7 +3,7 @@
 import random
 from types import SimpleNamespace
 
-from barnacle_trio._barnacle.dial_queue import DialQueue
+from barnacle_trio._core.loop.dial_queue import DialQueue
 
 
 def test_order_survives_discarding_stale_entries():

@@ -9,14 +9,14 @@ import pytest
 import trio
 
 from barnacle_trio import DiscoveryError, NodeDown, NodeName, NodeUp, PeerUnreachable, run_once
-from barnacle_trio._barnacle.dials import (
+from barnacle_trio._base.errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
+from barnacle_trio._core.loop.dials import (
     DIALS_PER_PASS,
     MIN_CONCURRENT_DIALS,
     DialThrottle,
     _throttle,
 )
-from barnacle_trio._barnacle.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
-from barnacle_trio._errors import CookieRejected, HandshakeRefused, NameTakenError, WrongNode
+from barnacle_trio._core.loop.peers import MAX_RESTART_BACKOFF, MIN_HEALTHY_UPTIME
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, C, open_connected, open_world
 from tests.support.cluster_lab import open_all

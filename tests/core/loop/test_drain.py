@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, Draining, NodeDown, PeerDown, ShutDown, open_barnacle
-from barnacle_trio._barnacle.strategy_service import DRAIN_MARGIN, LEAVE_TIMEOUT
+from barnacle_trio._core.loop.strategy_service import DRAIN_MARGIN, LEAVE_TIMEOUT
 from barnacle_trio.testing import (
     HANG,
     EventRecorder,

@@ -21,8 +21,8 @@ from barnacle_trio import (
     ShutDown,
     open_barnacle,
 )
-from barnacle_trio._barnacle.listeners import Listeners
-from barnacle_trio._errors import ConfigurationError, NodeName
+from barnacle_trio._base.errors import ConfigurationError, NodeName
+from barnacle_trio._core.loop.listeners import Listeners
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, C, open_connected
 

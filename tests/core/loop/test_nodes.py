@@ -16,7 +16,7 @@ from barnacle_trio import (
     open_barnacle,
     serve_barnacle,
 )
-from barnacle_trio._errors import BarnaclePaused, DisconnectError
+from barnacle_trio._base.errors import BarnaclePaused, DisconnectError
 from barnacle_trio.testing import HANG, FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, C, open_connected, open_world, settle
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from barnacle_trio import barnacle_child, local_epmd, merge, open_barnacle, run_once, serve_barnacle
-from barnacle_trio._errors import ConfigurationError, DiscoveryError
+from barnacle_trio._base.errors import ConfigurationError, DiscoveryError
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import A, B, C, settle
 from tests.support.checkpoints import cancel_at_every_checkpoint

@@ -12,7 +12,7 @@ from barnacle_trio import (
     run_once,
     serve_barnacle,
 )
-from barnacle_trio._barnacle.options import _warn_about_milliseconds
+from barnacle_trio._core.loop.options import _warn_about_milliseconds
 from barnacle_trio.testing import FakeTransport, MemoryNetwork, ScriptedStrategy
 
 

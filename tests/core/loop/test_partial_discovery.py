@@ -14,7 +14,7 @@ from barnacle_trio import (
     merge,
     open_barnacle,
 )
-from barnacle_trio._barnacle import dials, plan
+from barnacle_trio._core.loop import dials, plan
 from tests.support.barnacles import open_world
 
 HOUR = 3600

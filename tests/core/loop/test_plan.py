@@ -8,20 +8,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from barnacle_trio import DiscoveryError, HandshakeRefused, NodeName, PeerUnreachable
-from barnacle_trio._barnacle.peers import (
+from barnacle_trio._core.loop.peers import (
     MAX_RESTART_BACKOFF,
     MAX_RETRIES_PER_SECOND,
     MAX_SILENT_BACKOFF,
 )
-from barnacle_trio._barnacle.plan import (
+from barnacle_trio._core.loop.plan import (
     BURST_THRESHOLD,
     DORMANT_AFTER,
     MAX_DIAL_DELAY,
     MAX_DORMANT_PEERS,
     Plan,
 )
-from barnacle_trio._barnacle.pruning import PlanOptions
-from barnacle_trio._strategy import Discovery
+from barnacle_trio._core.loop.pruning import PlanOptions
+from barnacle_trio._core.strategy import Discovery
 
 LOCAL = NodeName("local@h")
 A, B, C, D = (NodeName(f"{item}@h") for item in "abcd")
@@ -341,7 +341,7 @@ def test_renamed_peer_is_no_longer_dormant():
 
 
 def test_former_peers_are_bounded(monkeypatch):
-    monkeypatch.setattr("barnacle_trio._barnacle.plan.MAX_FORMER_PEERS", 100)
+    monkeypatch.setattr("barnacle_trio._core.loop.plan.MAX_FORMER_PEERS", 100)
     plan = make_plan(prune_after=0.0)
     for generation in range(5):
         names = make_names(50, f"generation{generation}_")

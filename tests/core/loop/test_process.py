@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import custom_transport, open_barnacle, open_node
-from barnacle_trio._errors import ConfigurationError, ProcessDown
+from barnacle_trio._base.errors import ConfigurationError, ProcessDown
 from barnacle_trio.etf import Atom, decode
 from barnacle_trio.testing import HANG, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import Leaving, settle
@@ -60,7 +60,7 @@ async def test_remote_control_calls(erlang, epmd_port, monkeypatch):
         ok, status = await call("status")
         assert status[Atom("last_error")] == b"no route"
 
-        monkeypatch.setattr("barnacle_trio._barnacle.remote_control.REPLY_TIMEOUT", 0.2)
+        monkeypatch.setattr("barnacle_trio._core.loop.remote_control.REPLY_TIMEOUT", 0.2)
         strategy.answer = HANG
         assert await call("refresh") == (ERROR, Atom("pending"))
 

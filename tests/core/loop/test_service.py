@@ -7,8 +7,8 @@ import trio
 import trio.lowlevel
 
 from barnacle_trio import ChildSpec, custom_transport, merge, open_barnacle, run_once, supervise
-from barnacle_trio._errors import BarnacleCrashed
-from barnacle_trio._restarts import RestartPolicy
+from barnacle_trio._base.errors import BarnacleCrashed
+from barnacle_trio._core.supervision.restarts import RestartPolicy
 from barnacle_trio.testing import FakeTransport, ScriptedStrategy
 from tests.support.barnacles import A, B, open_connected, open_world
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from barnacle_trio import NodeDown, custom_transport, open_barnacle
-from barnacle_trio._barnacle.peers import MIN_HEALTHY_UPTIME
+from barnacle_trio._core.loop.peers import MIN_HEALTHY_UPTIME
 from barnacle_trio.testing import EventRecorder, MemoryNetwork, ScriptedStrategy
 from barnacle_trio.testing._memory import _MemoryPipe
 from tests.support.cluster_lab import open_all

@@ -9,7 +9,7 @@ heals, and every call must end. Search this folder for ``violate(`` to find the 
     python -m tests.lab calls --seed 17 count=1 shrink=1  # the fewest steps that still fail
 
 A seed reproduces its run exactly, unless ``threads=1`` makes the workers serve plain functions too.
-Add each seed that has found a fault to ``tests/remote/test_simulation.py``.
+Add each seed that has found a fault to ``tests/calls/remote/test_simulation.py``.
 """
 
 import json

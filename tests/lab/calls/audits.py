@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from barnacle_trio._jobs.avoidance import WAIT_BEFORE_TRIAL
-from barnacle_trio._jobs.backpressure import MIN_WAITING_CALLS
-from barnacle_trio._jobs.scheduler import GRANT_TIMEOUT
-from barnacle_trio._jobs.worker import JobWorker
+from barnacle_trio._calls.jobs.avoidance import WAIT_BEFORE_TRIAL
+from barnacle_trio._calls.jobs.backpressure import MIN_WAITING_CALLS
+from barnacle_trio._calls.jobs.scheduler import GRANT_TIMEOUT
+from barnacle_trio._calls.jobs.worker import JobWorker
 from barnacle_trio._node.node import runtime_of
 from tests.lab.calls.ledger import Call
 from tests.lab.calls.machine import Machine

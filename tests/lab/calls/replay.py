@@ -14,8 +14,8 @@ from functools import partial
 
 import trio
 
-from barnacle_trio._jobs.scheduler import Grant
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._calls.jobs.scheduler import Grant
 from tests.lab.calls.goals import PLANNERS
 from tests.lab.calls.ledger import Ledger
 from tests.lab.calls.plan import FAULTS, Plan, RandomPlanner, Step, Work

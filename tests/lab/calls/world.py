@@ -8,8 +8,8 @@ import traceback
 import trio
 from trio.testing import MockClock
 
+from barnacle_trio._beam.protocol.probes import Timeouts
 from barnacle_trio._node.node import runtime_of
-from barnacle_trio.distribution._protocol.probes import Timeouts
 from tests.lab.calls import audits
 from tests.lab.calls.callbacks import end_blocked_drains
 from tests.lab.calls.goals import check_goal

@@ -4,7 +4,7 @@
     python -m tests.lab shapes only='^batch.*1.5'   # those whose names match
 
 Every line has the figures of the nodes, and in parentheses those of the ideal queue. Use it to
-judge any change to the rules in ``barnacle_trio/_jobs``.
+judge any change to the rules in ``barnacle_trio/_calls/jobs``.
 """
 
 from __future__ import annotations

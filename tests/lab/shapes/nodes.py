@@ -10,7 +10,7 @@ from unittest import mock
 import trio
 
 from barnacle_trio import Node, RemoteError, RemoteFunction, current_node, remote
-from barnacle_trio._jobs.endpoint import Endpoint
+from barnacle_trio._calls.jobs.endpoint import Endpoint
 from tests.lab.calls.network import Network
 from tests.lab.shapes.model import Call, Outcome, Shape, Traffic
 

@@ -18,9 +18,9 @@ from barnacle_trio import (
     open_node,
     run_once,
 )
-from barnacle_trio._util.matching import matcher
-from barnacle_trio._util.sockets import is_own_address, resolve_host
-from barnacle_trio.distribution._connections import tcp
+from barnacle_trio._base.matching import matcher
+from barnacle_trio._base.net.sockets import is_own_address, resolve_host
+from barnacle_trio._beam.connections import tcp
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import LOOPBACK_ADDRESSES, needs_loopback_addresses
 from tests.support.process import until

@@ -6,9 +6,9 @@ import subprocess
 import pytest
 
 from barnacle_trio import ConfigurationError, NodeName
-from barnacle_trio._node import options as options_module
-from barnacle_trio._node.erl_flags import _MAX_FILE_BYTES, erl_flags, split_words
-from barnacle_trio._node.options import NodeOptions
+from barnacle_trio._node.config import options as options_module
+from barnacle_trio._node.config.erl_flags import _MAX_FILE_BYTES, erl_flags, split_words
+from barnacle_trio._node.config.options import NodeOptions
 from tests.support.platforms import HOME_VARIABLE
 
 
@@ -198,7 +198,7 @@ def test_ignored_parameter_warns_once(caplog):
     [("[{ip,{127,0,0,1}}]", False), ("[{backlog,5}]", True), ("[{ip,any},{backlog,5}]", True)],
 )
 def test_listen_options_other_than_the_address_warn(monkeypatch, caplog, value, warns):
-    monkeypatch.setattr("barnacle_trio._node.options._warned_parameters", set())
+    monkeypatch.setattr("barnacle_trio._node.config.options._warned_parameters", set())
     options(f"-name a@h -kernel inet_dist_listen_options {value}")
     assert ("inet_dist_listen_options" in caplog.text) == warns
 

@@ -21,9 +21,9 @@ from barnacle_trio import (
     open_node,
     remember,
 )
-from barnacle_trio._strategy import discover
+from barnacle_trio._beam.connections import tcp
+from barnacle_trio._core.strategy import discover
 from barnacle_trio.cli._options import parse_listen
-from barnacle_trio.distribution._connections import tcp
 from barnacle_trio.strategies._spec import parse_words
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import set_home

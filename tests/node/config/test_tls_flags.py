@@ -17,8 +17,8 @@ from barnacle_trio import (
     open_client_node,
     open_node,
 )
-from barnacle_trio.distribution._connections.tls import TlsContextCache
-from barnacle_trio.distribution._connections.tls_optfile import read_optfile
+from barnacle_trio._beam.connections.tls import TlsContextCache
+from barnacle_trio._beam.connections.tls_optfile import read_optfile
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, serving

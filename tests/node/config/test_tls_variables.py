@@ -12,9 +12,9 @@ from barnacle_trio import (
     open_client_node,
     open_node,
 )
-from barnacle_trio._node.tls_variables import read_tls_variables
+from barnacle_trio._node.config.tls_variables import read_tls_variables
 from barnacle_trio.testing import open_memory_nodes
-from tests.remote.shop import nap
+from tests.calls.remote.shop import nap
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle, environ, tls_flags
 from tests.support.platforms import set_home

@@ -8,7 +8,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import PeerUnreachable, ProcessDown, open_pubsub, remote
-from barnacle_trio._node.delivery import STALL_TIMEOUT
+from barnacle_trio._node.leaving.delivery import STALL_TIMEOUT
 from tests.node.test_peer_events import record, summarize
 from tests.support.memory_pairs import A, B, C
 

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from barnacle_trio import PeerUnreachable, open_node
-from barnacle_trio._node import delivery
-from barnacle_trio._platform import sockets
-from barnacle_trio.distribution._connections import connection as connection_module
-from barnacle_trio.distribution._connections import peers
+from barnacle_trio._base.platform import sockets
+from barnacle_trio._beam.connections import connection as connection_module
+from barnacle_trio._beam.connections import peers
+from barnacle_trio._node.leaving import delivery
 from tests.support.beam import COOKIE, unique
 from tests.support.intruder import open_intruder, reachable_node
 from tests.support.platforms import needs_linux, needs_posix
@@ -247,7 +247,7 @@ BURST = bytes(2 * connection_module.INITIAL_WINDOW_BYTES)
 def hide_counters(monkeypatch):
     """Make the sockets of this process report what they do on macOS and Windows."""
     monkeypatch.setattr(sockets, "_count_bytes", lambda _sock, _request: 0)
-    monkeypatch.setattr("barnacle_trio.distribution._connections.network._tcp_info", lambda _: b"")
+    monkeypatch.setattr("barnacle_trio._beam.connections.network._tcp_info", lambda _: b"")
 
 
 @pytest.fixture
@@ -260,7 +260,7 @@ def no_counters(monkeypatch):
 async def test_busy_peer_gets_everything_without_counters(
     no_counters, environment, nursery, monkeypatch, caplog, end
 ):
-    monkeypatch.setattr("barnacle_trio._node.drain.SLOW_READER_TIMEOUT", 0)
+    monkeypatch.setattr("barnacle_trio._node.leaving.drain.SLOW_READER_TIMEOUT", 0)
     async with open_store() as store:
         async with open_node(unique("script"), cookie=COOKIE) as node:
             await node.connect(store.name)
@@ -333,7 +333,7 @@ async def open_script_beside(beam):
 @pytest.mark.parametrize("drains", [False, True])
 async def test_busy_beam_reads_everything(beam, nursery, monkeypatch, drains):
     """A BEAM node discards the unread messages on its host if a write of its own fails."""
-    monkeypatch.setattr("barnacle_trio._node.drain.SLOW_READER_TIMEOUT", 0)
+    monkeypatch.setattr("barnacle_trio._node.leaving.drain.SLOW_READER_TIMEOUT", 0)
     async with open_script_beside(beam) as node, node.open_mailbox() as box:
         beam.freeze()
         nursery.start_soon(thaw_later, beam)

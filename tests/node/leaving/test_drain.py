@@ -10,13 +10,13 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, ConfigurationError, NodeName, ProcessDown, open_node
-from barnacle_trio._errors import PeerUnreachable, RemoteError
-from barnacle_trio._node import delivery
-from barnacle_trio._platform.sockets import write_socket
-from barnacle_trio.distribution._connections import peers
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.frames import frame
-from barnacle_trio.distribution._protocol.probes import LEAVING, SERVICE_NAME
+from barnacle_trio._base.errors import PeerUnreachable, RemoteError
+from barnacle_trio._base.platform.sockets import write_socket
+from barnacle_trio._beam.connections import peers
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.frames import frame
+from barnacle_trio._beam.protocol.probes import LEAVING, SERVICE_NAME
+from barnacle_trio._node.leaving import delivery
 from barnacle_trio.epmd import lookup
 from barnacle_trio.testing._memory import MemoryNetwork, open_memory_nodes
 from tests.node.test_peer_events import record, summarize

@@ -21,7 +21,7 @@ from barnacle_trio import (
     remote,
     supervise,
 )
-from barnacle_trio._util import stop_signals
+from barnacle_trio._base import stop_signals
 from tests.support.memory_pairs import A, B
 
 GRACE = 100

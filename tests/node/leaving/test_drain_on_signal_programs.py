@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import PeerUnreachable
-from barnacle_trio._util.stop_signals import REPEATED_SIGNAL_SECONDS
+from barnacle_trio._base.stop_signals import REPEATED_SIGNAL_SECONDS
 from tests.support.cli_lab import run_python
 from tests.support.platforms import needs_posix
 from tests.support.process import WAIT_TIMEOUT, until

@@ -30,7 +30,7 @@ from barnacle_trio import (
     supervise,
 )
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
-from tests.distribution.processes.test_gen_server_ends import exit_signal
+from tests.beam.processes.test_gen_server_ends import exit_signal
 from tests.support.memory_pairs import A, B
 from tests.support.process import WAIT_TIMEOUT
 
@@ -216,7 +216,7 @@ def test_no_task_fails_and_the_served_call_is_answered(
 ):
     """A task that fails ends the program with its error. The peer checks the served call."""
     # As on a very slow machine, the last tasks' delay is over before the drain has returned.
-    monkeypatch.setattr("barnacle_trio._node.drain.DRAIN_CANCEL_DELAY", 0)
+    monkeypatch.setattr("barnacle_trio._node.leaving.drain.DRAIN_CANCEL_DELAY", 0)
 
     if shut_down is shut_down_on_asyncio:
         asyncio.run(shut_down(CALLING_TASKS[kind]))

@@ -12,12 +12,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom, open_node, remote
+from barnacle_trio._beam.connections.writer import BURST_WRITE_GAP
+from barnacle_trio._beam.protocol import control
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
-from barnacle_trio.distribution._connections.writer import BURST_WRITE_GAP
-from barnacle_trio.distribution._protocol import control
 from barnacle_trio.testing import open_memory_nodes
-from tests.node.test_drain import collect_reply, open_busy
-from tests.remote.test_generator_nurseries import for_this_library, on_each_library
+from tests.calls.remote.test_generator_nurseries import for_this_library, on_each_library
+from tests.node.leaving.test_drain import collect_reply, open_busy
 from tests.support.beam import COOKIE, unique
 from tests.support.memory_pairs import A, B
 from tests.support.process import WAIT_TIMEOUT

@@ -5,15 +5,15 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio._errors import PeerUnreachable
-from barnacle_trio.distribution._connections import peers
-from tests.node.test_drain import BlockingServer
+from barnacle_trio._base.errors import PeerUnreachable
+from barnacle_trio._beam.connections import peers
+from tests.node.leaving.test_drain import BlockingServer
 from tests.support.process import WAIT_TIMEOUT, until
 
 
 async def test_paused_beam_gets_all_replies(node, beam, nursery, monkeypatch):
     # On a busy machine, the BEAM node may need longer than the default.
-    monkeypatch.setattr("barnacle_trio._node.drain.SLOW_READER_TIMEOUT", WAIT_TIMEOUT)
+    monkeypatch.setattr("barnacle_trio._node.leaving.drain.SLOW_READER_TIMEOUT", WAIT_TIMEOUT)
     server = BlockingServer()
     await nursery.start(partial(node.serve_process, "desk", server, max_concurrent=200))
     await beam.eval(

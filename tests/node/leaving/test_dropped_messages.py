@@ -9,10 +9,10 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import PeerUnreachable, ProcessDown, aio, open_node, open_pubsub
-from barnacle_trio.distribution._connections.drops import NOTICE_INTERVAL
+from barnacle_trio._beam.connections.drops import NOTICE_INTERVAL
 from barnacle_trio.etf import Atom
-from tests.node.test_delivery import broadcast, cast, send, send_nowait
-from tests.node.test_delivery_sockets import needs_freezing, thaw_later
+from tests.node.leaving.test_delivery import broadcast, cast, send, send_nowait
+from tests.node.leaving.test_delivery_sockets import needs_freezing, thaw_later
 from tests.support.beam import COOKIE, unique
 from tests.support.memory_pairs import A, B, C
 from tests.support.process import run_program

@@ -18,8 +18,8 @@ import pytest
 import trio
 
 from barnacle_trio import ProcessDown, open_node
-from barnacle_trio._node import watchdog
-from barnacle_trio._util.real_clock import RealClock
+from barnacle_trio._base.real_clock import RealClock
+from barnacle_trio._node.monitoring import watchdog
 from tests.support.beam import COOKIE, unique
 from tests.support.cluster_lab import open_nodes
 from tests.support.platforms import needs_posix

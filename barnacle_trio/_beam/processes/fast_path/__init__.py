@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from barnacle_trio.distribution._processes.exposed import Exposed
-from barnacle_trio.distribution._processes.messaging import Messaging
-from barnacle_trio.distribution._processes.router import Processes, Router
-from barnacle_trio.distribution._processes.rpc import RpcClient
-from barnacle_trio.distribution._processes.signals import Signals
+from barnacle_trio._beam.processes.exposed import Exposed
+from barnacle_trio._beam.processes.messaging import Messaging
+from barnacle_trio._beam.processes.router import Processes, Router
+from barnacle_trio._beam.processes.rpc import RpcClient
+from barnacle_trio._beam.processes.signals import Signals
 from .exposed import FastExposed
 from .messaging import FastMessaging
 from .routing import FastProcesses, FastRouter

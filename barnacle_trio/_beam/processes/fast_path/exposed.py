@@ -14,21 +14,21 @@ from typing import Any
 import outcome
 import trio
 
-from barnacle_trio._execution.executors import Executors
-from barnacle_trio._execution.failure import Failure
-from barnacle_trio._execution.shared_tasks import SharedTasks, first_step
-from barnacle_trio._execution.thread_executor import ThreadExecutor
-from barnacle_trio._execution.thread_pool import ThreadCall
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes import exposed
-from barnacle_trio.distribution._processes.exposed import (
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.processes import exposed
+from barnacle_trio._beam.processes.exposed import (
     CallProcess,
     Exposed,
     ExposedFunction,
     parse_spawn_request,
 )
-from barnacle_trio.distribution._processes.rpc import RETURN
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._beam.processes.rpc import RETURN
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._execution.executors import Executors
+from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.shared_tasks import SharedTasks, first_step
+from barnacle_trio._execution.thread_executor import ThreadExecutor
+from barnacle_trio._execution.thread_pool import ThreadCall
 from barnacle_trio.etf import Pid, Reference
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._speed import write_frame

@@ -6,12 +6,12 @@ from typing import Any, NamedTuple
 
 import trio
 
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes.messaging import SEND_BATCH_SIZE, GenCall, Messaging
-from barnacle_trio.distribution._processes.signals import Dest, locate_any
-from barnacle_trio.distribution._protocol import control
-from barnacle_trio.distribution._protocol.control import ALIAS, GEN_CALL
-from barnacle_trio.distribution._protocol.frames import Flag, supports_aliases
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.processes.messaging import SEND_BATCH_SIZE, GenCall, Messaging
+from barnacle_trio._beam.processes.signals import Dest, locate_any
+from barnacle_trio._beam.protocol import control
+from barnacle_trio._beam.protocol.control import ALIAS, GEN_CALL
+from barnacle_trio._beam.protocol.frames import Flag, supports_aliases
 from barnacle_trio.etf import Pid, Reference
 from barnacle_trio.etf._speed import write_frame
 from .wire import (

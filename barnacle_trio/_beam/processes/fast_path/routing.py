@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from barnacle_trio.distribution._connections.connection import Connection
-from barnacle_trio.distribution._processes import table
-from barnacle_trio.distribution._processes.monitors import Monitors, watcher_node
-from barnacle_trio.distribution._processes.router import Processes, Router
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.processes import table
+from barnacle_trio._beam.processes.monitors import Monitors, watcher_node
+from barnacle_trio._beam.processes.router import Processes, Router
 from barnacle_trio.etf import Atom, Pid, Reference
 from barnacle_trio.etf._speed import NO_TERM, take_frames, write_frame
 from .wire import MONITOR_EXIT_PREFIX, Op

@@ -4,15 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from barnacle_trio.distribution._processes.router import Processes
-from barnacle_trio.distribution._processes.rpc import (
-    ERPC,
-    EXECUTE_CALL,
-    MONITOR,
-    RpcCall,
-    RpcClient,
-)
-from barnacle_trio.distribution._protocol.frames import Flag
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.processes.rpc import ERPC, EXECUTE_CALL, MONITOR, RpcCall, RpcClient
+from barnacle_trio._beam.protocol.frames import Flag
 from barnacle_trio.etf import Pid
 from barnacle_trio.etf._speed import write_frame
 from .wire import SPAWN_REQUEST_PREFIX, encoded

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from barnacle_trio._names import NodeName
-from barnacle_trio.distribution._processes.signals import Signals
-from barnacle_trio.distribution._protocol import control
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.signals import Signals
+from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf._speed import write_frame
 from .messaging import MAX_ROUTES
 

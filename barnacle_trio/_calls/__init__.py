@@ -1,0 +1,1 @@
+"""Runs functions on other nodes: jobs, streams and remote functions."""

@@ -1,0 +1,1 @@
+"""Keeps a cluster connected: strategies, the loop and the supervisor."""

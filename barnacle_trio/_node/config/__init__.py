@@ -1,0 +1,1 @@
+"""Reads a node's settings from arguments, variables and flags."""

@@ -1,0 +1,1 @@
+"""Collects a node's status and metrics."""
