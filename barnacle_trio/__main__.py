@@ -1,7 +1,5 @@
 """The entry point of the `barnacle` command and of ``python -m barnacle_trio``."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

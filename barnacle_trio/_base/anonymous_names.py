@@ -1,7 +1,5 @@
 """Reserves unique base names for nodes that do not register with a port mapper."""
 
-from __future__ import annotations
-
 import re
 import socket
 from functools import cache

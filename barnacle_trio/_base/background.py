@@ -1,7 +1,5 @@
 """Runs background tasks for the duration of an ``async with`` block."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 

@@ -1,12 +1,8 @@
 """Wrappers for context managers. Most explain a misuse, such as awaiting or iterating over one."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Generic, NoReturn, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NoReturn
 
 
 class NeedsAsyncWith:
@@ -39,7 +35,7 @@ class SingleUse:
         self._was_entered = True
 
 
-class Block(NeedsAsyncWith, SingleUse, Generic[T]):
+class Block[T](NeedsAsyncWith, SingleUse):
     """Adds `NeedsAsyncWith` and `SingleUse` to an async context manager."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
@@ -53,7 +49,7 @@ class Block(NeedsAsyncWith, SingleUse, Generic[T]):
         return await self._manager.__aexit__(*exc_info)  # noqa: ASYNC102 - it only forwards
 
 
-class SyncBlock(SingleUse, Generic[T]):
+class SyncBlock[T](SingleUse):
     """Adds `SingleUse` to a context manager."""
 
     def __init__(self, manager: AbstractContextManager[T]) -> None:
@@ -67,7 +63,7 @@ class SyncBlock(SingleUse, Generic[T]):
         return self._manager.__exit__(*exc_info)
 
 
-class DualBlock(Generic[T]):
+class DualBlock[T]:
     """Lets ``async with`` enter a synchronous context manager too, like Trio's memory channels.
 
     ``checkpoint`` yields to the event loop on which the block runs.

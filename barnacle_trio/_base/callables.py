@@ -1,7 +1,5 @@
 """Inspects the functions that users pass in."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

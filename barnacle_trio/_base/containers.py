@@ -1,24 +1,19 @@
 """Containers with bounded memory use."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
-from typing import NamedTuple, TypeVar
-
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
+from typing import NamedTuple
 
 SLIDING_WINDOW = 60.0  # seconds
 
 
-class BoundedDict(OrderedDict[_Key, _Value]):
+class BoundedDict[Key, Value](OrderedDict[Key, Value]):
     """A dict that keeps only the ``max_size`` most recently assigned entries."""
 
     def __init__(self, max_size: int) -> None:
         super().__init__()
         self._max_size = max_size
 
-    def __setitem__(self, key: _Key, value: _Value) -> None:
+    def __setitem__(self, key: Key, value: Value) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
         if len(self) > self._max_size:

@@ -4,8 +4,6 @@ No code can set a variable in a context that another thread has entered. So that
 and only `sys.monitoring` can ask it to.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

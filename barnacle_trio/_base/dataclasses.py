@@ -1,7 +1,5 @@
 """Pickles dataclasses by the names of their fields."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

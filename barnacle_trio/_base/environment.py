@@ -4,8 +4,6 @@ Env files and Kubernetes manifests can leave text in a value that a shell would 
 quotes, line endings and references to other variables.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

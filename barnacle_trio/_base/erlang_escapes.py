@@ -1,7 +1,5 @@
 """Decodes the escape sequences in Erlang strings and quoted atoms."""
 
-from __future__ import annotations
-
 import re
 import sys
 

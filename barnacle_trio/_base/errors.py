@@ -1,7 +1,5 @@
 """The library's exceptions, and helpers for working with exceptions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import suppress

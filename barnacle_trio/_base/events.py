@@ -1,7 +1,5 @@
 """The events and results that a barnacle reports. All of them are immutable."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
@@ -152,7 +150,5 @@ class Missed(Event):
     nodes: frozenset[NodeName]
 
 
-PeerState: TypeAlias = Literal[
-    "connected", "connecting", "backing_off", "quarantined", "missing", "gone"
-]
-BarnacleState: TypeAlias = Literal["running", "paused", "draining", "closed"]
+type PeerState = Literal["connected", "connecting", "backing_off", "quarantined", "missing", "gone"]
+type BarnacleState = Literal["running", "paused", "draining", "closed"]

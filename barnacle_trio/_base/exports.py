@@ -1,7 +1,5 @@
 """Exports names from private modules through the public packages."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Formats untrusted values for error messages and logs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """Ties an object to the thread of the event loop that has created it."""
 
-from __future__ import annotations
-
 from threading import get_ident
 
 

@@ -1,7 +1,5 @@
 """Notices when a module has been imported."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from importlib.machinery import ModuleSpec

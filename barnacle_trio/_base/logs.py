@@ -3,8 +3,6 @@
 No limit lasts for ever, and the next line that passes says how many were left out before it.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import traceback

@@ -1,7 +1,5 @@
 """Turns names, glob patterns and predicates into a filter for node names."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Validates node names, and generates random names and creations (node incarnation IDs)."""
 
-from __future__ import annotations
-
 import re
 import string
 from collections.abc import Callable

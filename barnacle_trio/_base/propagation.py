@@ -4,8 +4,6 @@ A call can start before its variable is registered, because a lazy import, or an
 function, runs during the call. Its value then waits in the call's context until the registration.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextvars import ContextVar, copy_context

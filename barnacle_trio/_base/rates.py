@@ -1,7 +1,5 @@
 """Rate limiting and exponential backoff."""
 
-from __future__ import annotations
-
 _MAX_DOUBLINGS = 30  # Keeps the power of two from overflowing a float.
 
 

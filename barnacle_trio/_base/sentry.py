@@ -1,7 +1,5 @@
 """Keeps the Sentry data of concurrent calls apart, if the program has initialized Sentry."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any

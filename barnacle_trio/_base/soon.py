@@ -4,8 +4,6 @@ Such a pass is a large part of the cost of a small call. If Trio is the guest of
 it also interrupts Trio's I/O thread, which costs more than the rest of the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Finds the user code that a thread or a suspended coroutine is running."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sysconfig

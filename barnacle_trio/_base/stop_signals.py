@@ -1,12 +1,10 @@
 """Catches the signals that stop a program, for `Node.drain_on_signal` and ``barnacle serve``."""
 
-from __future__ import annotations
-
 import math
 import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from barnacle_trio._base.platform.processes import (
     STOP_SIGNALS,
@@ -18,7 +16,7 @@ from barnacle_trio._base.platform.processes import (
 # the whole process group has received already.
 REPEATED_SIGNAL_SECONDS = 0.25
 
-Handlers: TypeAlias = Mapping[signal.Signals, Any]
+type Handlers = Mapping[signal.Signals, Any]
 
 
 def stop_handlers(numbers: Iterable[signal.Signals] = STOP_SIGNALS) -> Handlers:

@@ -1,7 +1,5 @@
 """The context of a call: on whose behalf its task runs, and what it does not share."""
 
-from __future__ import annotations
-
 import decimal
 from contextvars import ContextVar
 

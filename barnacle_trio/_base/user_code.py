@@ -1,7 +1,5 @@
 """Helpers that keep bugs in user code from crashing this library's tasks."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from contextvars import ContextVar

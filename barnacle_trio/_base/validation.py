@@ -3,8 +3,6 @@
 The ``check_*`` functions take the argument's name first, and use it in the error message.
 """
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Iterator, Sequence

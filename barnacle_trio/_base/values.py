@@ -1,13 +1,11 @@
 """Values that tasks can wait for. This is the only module that uses trio-util."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from collections.abc import Set as AbstractSet
 from contextlib import aclosing
 from functools import partial
 from operator import ne
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 import trio
 import trio_util
@@ -16,8 +14,6 @@ from .callables import as_bool
 from .home_thread import HomeThread
 
 wait_any = trio_util.wait_any
-
-T = TypeVar("T")
 
 
 class _GuardedPredicate:
@@ -48,7 +44,7 @@ def _always_true(*_values: object) -> bool:
     return True
 
 
-class AsyncValue(Generic[T]):
+class AsyncValue[T]:
     """A read-only value that changes over time. Tasks can read it and wait for changes.
 
     The waiting methods work like trio-util's, except for ``held_for``. If a predicate raises, the
@@ -195,7 +191,7 @@ class AsyncValue(Generic[T]):
         return f"<AsyncValue {self.value!r}>"
 
 
-class SettableValue(trio_util.AsyncValue[T]):
+class SettableValue[T](trio_util.AsyncValue[T]):
     """The writable side of an `AsyncValue`. Values must be immutable and support ``!=``."""
 
     def __init__(self, value: T) -> None:

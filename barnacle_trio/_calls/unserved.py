@@ -1,7 +1,5 @@
 """Explains why a job, a call or a stream has found no worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 MAX_LISTED_NAMES = 20

@@ -1,7 +1,5 @@
 """NumPy arrays, as the type, the shape and the binary that ``Nx.from_binary`` takes."""
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import Any, get_args

@@ -4,8 +4,6 @@ A small value can have a huge term: it may refer to one object many times, or be
 budget counts less than the encoder does, so it refuses nothing that the encoder would accept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextvars import ContextVar
 from typing import Any

@@ -1,7 +1,5 @@
 """Enums and `Literal`: types with a fixed set of values."""
 
-from __future__ import annotations
-
 from enum import Enum, Flag
 from types import NoneType
 from typing import Any, get_args

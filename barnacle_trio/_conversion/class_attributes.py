@@ -5,8 +5,6 @@ receiver would silently read the value of the class. Other attributes that are n
 harm: a receiver that needs one gets `AttributeError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from enum import Enum
 from typing import Any

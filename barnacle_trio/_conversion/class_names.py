@@ -11,8 +11,6 @@ Elixir processes get these terms too, so the value can be encoded as JSON, and d
 the order of the keys.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from itertools import compress
 from operator import itemgetter

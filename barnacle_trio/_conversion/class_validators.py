@@ -4,8 +4,6 @@ The constructor of a plain dataclass or a `TypedDict` ignores them, but pydantic
 creates a value of that class. So the receiver lets pydantic create the value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ The bulk path (a "column") needs far fewer function calls, and gives the same re
 to converting one by one if an item needs special handling, as NaN does.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``x: str = None``: a parameter or a field accepts None if that is its default."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from types import NoneType

@@ -4,8 +4,6 @@ These keys travel as binaries, like those of a ``dict[str, T]``. They are data, 
 never frees an atom.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from typing import Any, Never, NoReturn

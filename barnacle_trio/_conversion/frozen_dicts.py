@@ -1,7 +1,5 @@
 """The built-in `frozendict`, which Python has from version 3.15 on."""
 
-from __future__ import annotations
-
 import builtins
 from typing import Any
 

@@ -4,8 +4,6 @@ It replaces those names in every module, so also in annotations and in the table
 which may be imported during such a test. Code that compares the classes must call `unfrozen`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,15 +1,13 @@
 """Binds the type parameters of generic classes and aliases to their arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeAlias, TypeVar, TypeVarTuple, Unpack, get_args, get_origin
+from typing import Any, TypeVar, TypeVarTuple, Unpack, get_args, get_origin
 
 from barnacle_trio._base.errors import ConfigurationError
 from .evaluation import arguments_of, default_of, has_default, namespace_of, with_arguments
 
 # The argument of each type parameter. That of a `TypeVarTuple` is a tuple.
-Bindings: TypeAlias = Mapping[Any, Any]
+type Bindings = Mapping[Any, Any]
 
 
 def bindings_of(annotation: Any) -> dict[Any, Any]:

@@ -1,24 +1,11 @@
 """Reads annotations: aliases, type variables, and the fields of generic classes."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Container
 from datetime import date, datetime
 from types import NoneType, UnionType
-from typing import (
-    Annotated,
-    Any,
-    Literal,
-    NewType,
-    Self,
-    TypeAlias,
-    TypeVar,
-    Union,
-    get_args,
-    get_origin,
-)
+from typing import Annotated, Any, Literal, NewType, Self, TypeVar, Union, get_args, get_origin
 
 from .evaluation import (
     Deferred,
@@ -34,7 +21,7 @@ from .frozen_time import is_frozen, unfrozen
 from .generics import bases_of, bindings_of, bindings_of_bases, has_type_variables, substitute
 from .scopes import is_type_alias
 
-_Metadata: TypeAlias = tuple[Any, ...]
+type _Metadata = tuple[Any, ...]
 
 _MAX_ALIAS_DEPTH = 100  # An alias can be its own value.
 

@@ -1,7 +1,5 @@
 """Summarizes a conversion as kinds of term, so that callers and workers can compare types."""
 
-from __future__ import annotations
-
 from types import NoneType
 from typing import Any
 

@@ -5,8 +5,6 @@ Python evaluates an annotation in the scope of the finished class body. So in a 
 the annotation is the default value.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import operator

@@ -1,7 +1,5 @@
 """A `sentinel`, such as pydantic's ``MISSING``, is sent as an atom, like the member of an enum."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

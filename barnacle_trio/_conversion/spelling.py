@@ -1,7 +1,5 @@
 """Recognizes misspelled names, whose values a default would otherwise replace silently."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable
 from typing import Any
 

@@ -1,15 +1,11 @@
 """What the loops over fields and items know about a conversion, so that they can save calls."""
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 from .base import Conversion, Convert
 from .budget import spend_elements
 from .errors import ConversionError
 from .scalars import USUAL_INPUTS
 
-Step: TypeAlias = tuple[type | None, Convert, type | None, bool]
+type Step = tuple[type | None, Convert, type | None, bool]
 """How a field or an item is converted in one direction.
 
 It has `Conversion.unchanged`, the function for other values, a class that the compiled loops

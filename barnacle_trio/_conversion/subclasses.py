@@ -1,7 +1,5 @@
 """Instances of subclasses of built-in types, such as a `defaultdict` or Django's ``SafeString``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """IP addresses, time zones, and pydantic's URLs and secrets, which are sent as their content."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable
 from typing import Any, get_args

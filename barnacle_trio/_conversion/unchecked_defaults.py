@@ -4,8 +4,6 @@ An example is ``price: float = Field(0, gt=0)``. Every field travels, and the re
 the constructor, which would refuse this one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

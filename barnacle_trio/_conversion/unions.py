@@ -1,7 +1,5 @@
 """Unions. The shape of a term, or a `Literal` field in it, identifies its member."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from decimal import Decimal
 from itertools import combinations, product

@@ -6,8 +6,6 @@ was not set. A map has them under the key `UNSET`, and a Gleam record as ``(UNSE
 Only Python nodes get flags, and between them a map keeps the order of its keys.
 """
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Runs the background task of a strategy, for a barnacle or for a strategy that wraps others."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The protocols that strategies implement, and the code that calls a strategy."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
@@ -70,7 +68,7 @@ Functions that take a strategy also accept a synchronous function, and call it i
 """
 
 # The type of parameters. Results are a `Strategy`, so that type checkers let users await them.
-AnyStrategy: TypeAlias = Strategy | Callable[[NodeName], Iterable[str]]
+type AnyStrategy = Strategy | Callable[[NodeName], Iterable[str]]
 
 
 @runtime_checkable

@@ -1,7 +1,5 @@
 """Transports, which connect, disconnect and list nodes: the protocols, and `custom_transport`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +13,7 @@ from barnacle_trio._base.dataclasses import pickle_by_name
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.names import NodeName
 
-PeerDownReason: TypeAlias = Literal["lost", "silent", "left", "closed_by_us", "replaced"]
+type PeerDownReason = Literal["lost", "silent", "left", "closed_by_us", "replaced"]
 
 # A mock creates a new attribute whenever one is read, so its chain of base transports has no end.
 MAX_BASE_TRANSPORTS: Final = 100

@@ -4,8 +4,6 @@ trio-parallel does both in a thread of Trio's default limiter, and has no option
 It would wait behind the program's threads, and for ever if those wait for a worker process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress

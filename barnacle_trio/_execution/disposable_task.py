@@ -1,7 +1,5 @@
 """Runs user code in a short-lived task, so that a nursery that it leaves open does no harm."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

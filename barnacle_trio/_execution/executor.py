@@ -10,14 +10,12 @@ process and an asyncio task. `Executors.create` chooses among them. All follow t
 - Each thread and process counts against a `CapacityLimit`.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
 from time import perf_counter
-from typing import Any, TypeAlias
+from typing import Any
 
 import trio
 
@@ -29,9 +27,9 @@ from .shared_tasks import SharedTasks, first_step
 
 CANCELLED: Any = object()  # The result of a submitted call that was cancelled.
 
-Encoder: TypeAlias = Callable[[Any], Any]
+type Encoder = Callable[[Any], Any]
 # The arguments of a call, and the context in which it runs. No other call may use that context.
-CallSpec: TypeAlias = tuple[Sequence[Any], Context]
+type CallSpec = tuple[Sequence[Any], Context]
 
 
 class Executor(ABC):

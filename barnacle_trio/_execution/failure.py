@@ -1,7 +1,5 @@
 """An exception from user code, captured as plain data where it was raised."""
 
-from __future__ import annotations
-
 import linecache
 import traceback
 from contextvars import Context, ContextVar

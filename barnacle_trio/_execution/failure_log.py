@@ -1,7 +1,5 @@
 """Logs the exceptions of served functions, as a web server logs those of its handlers."""
 
-from __future__ import annotations
-
 import logging
 from contextvars import Context, ContextVar, copy_context
 from typing import Any

@@ -1,7 +1,5 @@
 """The buffer between a user's generator and the task that sends its items."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -8,8 +8,6 @@ that byte. At most one more call can then be running, and no later one will star
 The file is in memory. Unlike a pipe, it does not wake the parent for each result.
 """
 
-from __future__ import annotations
-
 import weakref
 from io import FileIO
 

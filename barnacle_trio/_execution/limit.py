@@ -1,7 +1,5 @@
 """A limit on the number of threads or processes, which logs a warning about long waits."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Receives the log records of worker processes, and logs them in this process."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle  # noqa: TID251 - only the records of this program's processes are read

@@ -1,7 +1,5 @@
 """Sends short calls to a worker process in batches. Each call still has its own outcome."""
 
-from __future__ import annotations
-
 import pickle  # noqa: TID251 - only for this program and its own processes
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence

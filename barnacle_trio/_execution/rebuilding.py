@@ -1,7 +1,5 @@
 """Creates the copy of an exception that was raised in another process or on another node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Tracks the jobs that a node is running, and logs those that do not end when cancelled."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections import defaultdict

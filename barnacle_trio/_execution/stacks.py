@@ -1,7 +1,5 @@
 """Converts between a `Failure` and the Erlang stack trace in which ``erpc`` carries it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs async functions in Trio tasks, and copies the items of async generators."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from time import perf_counter

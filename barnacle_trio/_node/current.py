@@ -1,7 +1,5 @@
 """`current_node`: the node on whose behalf a function is running."""
 
-from __future__ import annotations
-
 from threading import get_ident
 
 import trio

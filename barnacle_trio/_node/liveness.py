@@ -1,7 +1,5 @@
 """Checks whether a peer or one of its processes is alive: `Node.ping`, `Node.wait_for_process`."""
 
-from __future__ import annotations
-
 import trio
 
 from barnacle_trio._base.errors import ConnectError, RemoteProtocolError

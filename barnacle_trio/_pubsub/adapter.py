@@ -1,7 +1,5 @@
 """Reads the mailbox of one adapter, and reports the broadcasts that the mailbox has dropped."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any, Protocol

@@ -11,8 +11,6 @@ Only the publisher knows which topics are affected. It sends a notice in three c
 - A broadcast was cancelled when only some subscribers had it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The names that adapters use among themselves."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from barnacle_trio.etf import Atom

@@ -5,8 +5,6 @@ immediately, to the known adapters within a second, and to the others when the j
 slow join delays no receiver that is already there, even if the caller has a timeout.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,11 +1,9 @@
 """Typed topics, and the channel that converts their messages."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import Any, Final, overload
 
 import trio
 
@@ -20,7 +18,6 @@ from .subscription import MissedMessages
 
 logger = logging.getLogger("barnacle_trio.pubsub")
 
-T = TypeVar("T")
 
 # Seconds between two warnings about the misfits of one topic.
 MISFIT_LOG_INTERVAL: Final = 10.0
@@ -28,7 +25,7 @@ MISFIT_LOG_INTERVAL: Final = 10.0
 _MISFIT: Final = object()  # stands for a message that does not fit the topic's type
 
 
-class Topic(Generic[T]):
+class Topic[T]:
     """A topic of a `PubSub`, with the type of its messages. Pass it in place of the topic's name.
 
         PROGRESS = Topic("progress", Progress)
@@ -72,7 +69,7 @@ class Topic(Generic[T]):
         return converter_for(self._type, is_strict=True, names_classes=True).load(term)
 
 
-class TopicMessages(trio.abc.ReceiveChannel[T | MissedMessages]):
+class TopicMessages[T](trio.abc.ReceiveChannel[T | MissedMessages]):
     """The channel of a subscriber of a `Topic`. Created by `PubSub.subscribe`.
 
     A `MissedMessages` reports the messages that do not fit the topic's type.

@@ -1,7 +1,5 @@
 """The PyInstaller hook for this package. PyInstaller finds it through an entry point."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

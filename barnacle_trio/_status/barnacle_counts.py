@@ -1,7 +1,5 @@
 """Adds up the counts of a node's barnacles by name, for the metrics."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

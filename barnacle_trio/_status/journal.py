@@ -1,7 +1,5 @@
 """Records and logs a node's recent events."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The entry points for asyncio programs: `run` and the ``open_*`` functions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial, wraps

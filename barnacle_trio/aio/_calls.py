@@ -1,7 +1,5 @@
 """Lets an asyncio task wait for a call, without a Trio task in between."""
 
-from __future__ import annotations
-
 import asyncio
 
 from barnacle_trio._calls.jobs.job import Job

@@ -1,13 +1,11 @@
 """Runs Trio functions on behalf of the tasks of an asyncio loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from threading import get_ident
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -15,8 +13,6 @@ from barnacle_trio._base.platform.processes import after_fork_in_child
 from barnacle_trio._base.user_code import proxied_task
 from ._signals import defer_interrupts
 from ._trio_run import TrioRun
-
-_T = TypeVar("_T")
 
 # A cancellation repeats itself if it hits this many further waits in a row. One is not enough,
 # because a timeout can expire just after a task was cancelled.
@@ -116,18 +112,18 @@ class GuestRun:
                 "thread can run that with asyncio.run_coroutine_threadsafe(..., loop).result()"
             )
 
-    def start(
-        self, function: Callable[[], Awaitable[_T]], scope: trio.CancelScope
-    ) -> asyncio.Future[_T | None]:
+    def start[T](
+        self, function: Callable[[], Awaitable[T]], scope: trio.CancelScope
+    ) -> asyncio.Future[T | None]:
         """Run ``function`` in a new Trio task, inside ``scope``. Return a future for its result."""
-        done: asyncio.Future[_T | None] = self.loop.create_future()
+        done: asyncio.Future[T | None] = self.loop.create_future()
         caller = asyncio.current_task(self.loop)
 
-        async def run_function(done: asyncio.Future[_T | None]) -> None:
+        async def run_function(done: asyncio.Future[T | None]) -> None:
             if caller is not None:
                 proxied_task.set((trio.lowlevel.current_task(), caller))
 
-            value: _T | None = None
+            value: T | None = None
             try:
                 with scope:
                     value = await function()
@@ -149,13 +145,13 @@ class GuestRun:
         with suppress(trio.RunFinishedError):
             self._run.token.run_sync_soon(scope.cancel)
 
-    async def call(
+    async def call[T](
         self,
-        function: Callable[[], Awaitable[_T]],
+        function: Callable[[], Awaitable[T]],
         *,
-        on_unclaimed: Callable[[_T], None] = lambda _value: None,
+        on_unclaimed: Callable[[T], None] = lambda _value: None,
         status: StatusRelay | None = None,
-    ) -> _T:
+    ) -> T:
         """Run ``function`` in a Trio task, and return its result.
 
         If the caller is cancelled, this cancels the function and waits for it to end. If the

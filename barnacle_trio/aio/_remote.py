@@ -1,7 +1,5 @@
 """Lets `Node.run_many` read an async iterable that is written for asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable
 from typing import Any
 

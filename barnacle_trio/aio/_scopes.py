@@ -1,7 +1,5 @@
 """Lets a Trio cancel scope cancel a block of asyncio code."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Lets a thread wait for a call, without a Trio task in between."""
 
-from __future__ import annotations
-
 from queue import SimpleQueue
 
 from outcome import Error

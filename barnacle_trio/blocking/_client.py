@@ -8,7 +8,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Itera
 from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 import trio
 
@@ -33,10 +33,6 @@ from ._stream import open_stream
 if TYPE_CHECKING:
     from barnacle_trio import Atom, Job, Node, TlsOptions
     from barnacle_trio.epmd import PortMapper
-
-P = ParamSpec("P")
-T = TypeVar("T")
-Argument = TypeVar("Argument")
 
 
 class Client:
@@ -106,7 +102,7 @@ class Client:
         self._own_loops(self._loops)
 
     @overload
-    def run(
+    def run[**P, T](
         self,
         function: RemoteFunction[P, Coroutine[Any, Any, T]],
         /,
@@ -114,7 +110,9 @@ class Client:
         **kwargs: P.kwargs,
     ) -> T: ...
     @overload
-    def run(self, function: RemoteFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def run[**P, T](
+        self, function: RemoteFunction[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
     def run(self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a remote function on a node that serves it, and return its result, like `Node.run`.
 
@@ -129,11 +127,11 @@ class Client:
             return call.result(BlockingJob(loop, call.create_job(), has_worker).wait())
 
     @overload
-    def run_many(
+    def run_many[Argument, T](
         self, function: Callable[[Argument], Coroutine[Any, Any, T]], arguments: Iterable[Argument]
     ) -> AbstractContextManager[Iterator[Job[T]]]: ...
     @overload
-    def run_many(
+    def run_many[Argument, T](
         self, function: Callable[[Argument], T], arguments: Iterable[Argument]
     ) -> AbstractContextManager[Iterator[Job[T]]]: ...
     def run_many(
@@ -156,7 +154,7 @@ class Client:
         """
         return SyncBlock(open_many(self._loop, function, arguments))
 
-    def stream(
+    def stream[**P, T](
         self,
         function: RemoteFunction[
             P, AsyncIterable[T] | Iterable[T] | Coroutine[Any, Any, AsyncIterable[T]]
@@ -267,7 +265,7 @@ class Client:
 
         run_blocking(self._loop(), call)
 
-    def _run_with_timeout(
+    def _run_with_timeout[T](
         self,
         function: Callable[[Session], Awaitable[T]],
         timeout: float,

@@ -1,12 +1,10 @@
 """`current_client`: a client that makes its calls through the node that is running the caller."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import trio
 
@@ -20,8 +18,6 @@ from ._loop import WAKE_INTERVAL
 from ._operation import run_blocking
 from ._reachability import HasWorker, Reachability
 from ._session import Session
-
-T = TypeVar("T")
 
 
 def current_client() -> Client:
@@ -125,7 +121,7 @@ class _NodeLoop:
         self.check_caller()
         return self._runtime.caller
 
-    def run_as_caller(self, function: Callable[..., T], *args: Any) -> T:
+    def run_as_caller[T](self, function: Callable[..., T], *args: Any) -> T:
         return self._context.copy().run(function, *args)
 
     def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None:

@@ -1,7 +1,5 @@
 """Implements `Client.run_many`. The caller's thread reads arguments and converts values."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager

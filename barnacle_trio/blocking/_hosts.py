@@ -1,7 +1,5 @@
 """Detects programs and web servers in which a client's thread cannot run properly."""
 
-from __future__ import annotations
-
 import logging
 import os
 import select

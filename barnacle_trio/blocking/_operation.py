@@ -1,12 +1,10 @@
 """Runs one operation in a client's loop, while the caller's thread waits for its results."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, Self, cast
 
 import trio
 from outcome import Error, Outcome, Value
@@ -16,10 +14,8 @@ from ._loop import WAKE_INTERVAL
 from ._reachability import HasWorker
 from ._session import Session
 
-T = TypeVar("T")
-
 # Waits for one or more items. After the last one, it raises `StopAsyncIteration`.
-ReadAhead: TypeAlias = Callable[[], Awaitable[list[Any]]]
+type ReadAhead = Callable[[], Awaitable[list[Any]]]
 
 
 class Loop(Protocol):
@@ -33,7 +29,7 @@ class Loop(Protocol):
     def end_error(self) -> Exception: ...
     def check_caller(self) -> None: ...
     def get_caller(self) -> Caller: ...
-    def run_as_caller(self, function: Callable[..., T], *args: Any) -> T: ...
+    def run_as_caller[T](self, function: Callable[..., T], *args: Any) -> T: ...
     def start_task(self, function: Callable[[Session], Awaitable[None]]) -> None: ...
     def call_soon(self, function: Callable[[], object]) -> None: ...
     def wait_for_cleanup(self) -> None: ...
@@ -197,7 +193,7 @@ class _UnreadItems:
         self._waiter.unpark()
 
 
-class ItemIterator(Generic[T]):
+class ItemIterator[T]:
     """A blocking iterator over the items that a task in the event loop forwards.
 
     Subclasses convert each item, in the caller's thread. This is not a generator, because a

@@ -1,7 +1,5 @@
 """Implements `Client.stream`. The loop forwards terms, and the caller's thread converts them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial

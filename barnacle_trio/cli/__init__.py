@@ -1,7 +1,5 @@
 """The `barnacle` command and its subcommands. Requires the ``cli`` extra."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

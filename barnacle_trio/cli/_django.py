@@ -1,7 +1,5 @@
 """Lets ``barnacle serve`` run functions that use Django, which is imported only then."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Reads the arguments of ``barnacle call`` from JSON, and formats its results as JSON."""
 
-from __future__ import annotations
-
 import ast
 import json
 import math

@@ -1,7 +1,5 @@
 """Imports the modules that ``barnacle serve`` is given, and chooses their functions."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import logging
@@ -12,7 +10,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._base.errors import leaf_exceptions
@@ -32,7 +30,7 @@ from ._console import CommandError
 
 logger = logging.getLogger("barnacle_trio.cli")
 
-Function: TypeAlias = RemoteFunction[..., Any]
+type Function = RemoteFunction[..., Any]
 
 _MACHINERY = {*FRAMEWORK_PACKAGES, "contextlib", "importlib"}
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # Python 3.14 has none.

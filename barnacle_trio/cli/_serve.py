@@ -1,7 +1,5 @@
 """The command ``serve``, which runs the remote functions of a user's modules."""
 
-from __future__ import annotations
-
 import faulthandler
 import io
 import signal

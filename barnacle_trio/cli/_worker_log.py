@@ -1,7 +1,5 @@
 """Prints the log records of ``barnacle serve`` for which the program has no handler."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

@@ -3,14 +3,12 @@
 Until then, the user's code may still set variables, as `load_dotenv` does, or change the directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from barnacle_trio import ConfigurationError, Strategy, epmd, local_epmd
 from barnacle_trio._base.formatting import shorten
@@ -20,8 +18,6 @@ from barnacle_trio._calls.remote.function import with_max_concurrent
 from barnacle_trio.strategies._spec import KINDS, parse_words, strategy_words
 from ._modules import Function
 from ._options import CookieOptions, NodeFlags, TlsFiles, choose_fixed_port, parse_listen
-
-_Files = TypeVar("_Files", CookieOptions, TlsFiles)
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -94,7 +90,7 @@ class WorkerSettings:
         is_only_here = os.path.exists(path) and not os.path.exists(original)  # noqa: PTH110
         return path if Path.cwd() == self.directory or is_only_here else original
 
-    def _anchor_all(self, options: _Files) -> _Files:
+    def _anchor_all[Files: (CookieOptions, TlsFiles)](self, options: Files) -> Files:
         paths: dict[str, Any] = {
             name: self._anchor(value)
             for name, value in vars(options).items()

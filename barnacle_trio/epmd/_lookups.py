@@ -1,7 +1,5 @@
 """Looks up the ports of many nodes on one host without overloading its port mapper."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

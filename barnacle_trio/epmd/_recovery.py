@@ -4,8 +4,6 @@ A port mapper that is killed loses all names. Until the running nodes have regis
 would be incomplete, and Gleam's Barnacle disconnects the nodes that a list lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import pairwise
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds where in a term a value is, for the message of an `EncodeError`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

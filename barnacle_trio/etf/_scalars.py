@@ -5,8 +5,6 @@ offset after it. Reading past the end raises `IndexError` or `struct.error`, whi
 into `DecodeError`. The rules follow OTP's "External Term Format", and what OTP 25 and 28 accept.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from math import isfinite

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 if TYPE_CHECKING:
     from opentelemetry.metrics import Meter
-
-State = TypeVar("State")
 
 
 class _Scope(NamedTuple):
@@ -21,7 +19,7 @@ class _Scope(NamedTuple):
     schema_url: str | None
 
 
-class MeterTable(Generic[State]):
+class MeterTable[State]:
     """Keeps some state for each meter.
 
     The SDK returns the same object whenever it is asked for the same scope. But ``get_meter``

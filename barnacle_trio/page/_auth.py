@@ -1,7 +1,5 @@
 """Decides who may read the page: tokens, login cookies and allowed hosts."""
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

@@ -1,7 +1,5 @@
 """The base classes of strategies that run a background task."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Reads the files that strategies use, with limits on size and time."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -5,8 +5,6 @@ all backslashes, are ordinary characters, because paths and passwords contain th
 `shlex` is not used.
 """
 
-from __future__ import annotations
-
 import re
 
 from barnacle_trio._base.formatting import shorten

@@ -3,8 +3,6 @@
 A spec is a list of words, each of which describes one strategy: ``dns:my_app@my-app.internal``.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

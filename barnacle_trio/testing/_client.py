@@ -1,7 +1,5 @@
 """A blocking client whose worker runs in the client's own thread, and is reached through memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Accepts connections, and keeps retrying while the system is out of file descriptors."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

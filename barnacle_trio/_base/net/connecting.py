@@ -1,7 +1,5 @@
 """Opens a TCP connection to a host whose addresses are already known."""
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence

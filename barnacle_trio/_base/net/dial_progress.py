@@ -5,12 +5,10 @@ because some steps lie behind `PortMapper.lookup`, a public protocol that has no
 For the same reason, a step learns from `extra_seconds` that the user has given the dial more time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import trio
 
@@ -23,7 +21,7 @@ class DialStep(NamedTuple):
 
 
 # This is a function because few dials time out, and because a step may learn more as it goes on.
-DescribeStep: TypeAlias = Callable[[], DialStep]
+type DescribeStep = Callable[[], DialStep]
 
 
 class DialProgress:

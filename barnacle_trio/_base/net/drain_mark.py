@@ -8,8 +8,6 @@ from a busy event loop, and sends nothing to the program that has the port.
 If an unrelated program has both ports, a new node only gets its error later.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterable

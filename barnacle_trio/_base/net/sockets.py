@@ -1,7 +1,5 @@
 """Helpers for addresses and listening sockets."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

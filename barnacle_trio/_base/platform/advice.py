@@ -1,7 +1,5 @@
 """The commands and error texts that messages mention."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

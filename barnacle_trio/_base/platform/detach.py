@@ -1,21 +1,19 @@
 """Passes sockets to a new process that outlives this one. `epmd/__main__.py` is the other side."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
 from .processes import kill
 
 # Returns the value by which the new process can find a socket.
-Share: TypeAlias = Callable[[socket.socket], int | str]
+type Share = Callable[[socket.socket], int | str]
 
 # Seconds that `start_detached` may need. Windows starts processes more slowly.
 START_TIMEOUT: Final = 5.0 if sys.platform == "win32" else 2.0

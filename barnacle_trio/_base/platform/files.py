@@ -1,7 +1,5 @@
 """Finds a user's directories, and opens and protects files."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

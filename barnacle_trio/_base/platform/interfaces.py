@@ -1,7 +1,5 @@
 """Lists the addresses of this host's network interfaces."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

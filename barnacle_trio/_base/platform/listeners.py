@@ -1,7 +1,5 @@
 """Binds listening sockets, and finds out where other programs listen."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

@@ -1,7 +1,5 @@
 """Sets up UDP sockets for multicast and broadcast."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

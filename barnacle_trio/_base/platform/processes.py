@@ -1,7 +1,5 @@
 """Starts, signals and limits processes."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """Inspects and limits TCP's retransmission delay. Only Linux 6.15 and later can limit it."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

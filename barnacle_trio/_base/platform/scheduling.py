@@ -1,7 +1,5 @@
 """Asks how the operating system has scheduled a thread."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

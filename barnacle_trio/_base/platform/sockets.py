@@ -1,7 +1,5 @@
 """Reads, writes and inspects sockets."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
@@ -9,7 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -18,7 +16,7 @@ if sys.platform == "linux":
     import termios
 
 # Writes to a socket by its number, like `os.write`.
-Write: TypeAlias = Callable[[int, bytes | memoryview], int]
+type Write = Callable[[int, bytes | memoryview], int]
 
 # Whether a reset discards the data that has arrived but was not read yet. Closing a socket that
 # has unread data resets its connection.

@@ -1,7 +1,5 @@
 """Writes the output of the ``barnacle`` command."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Explains the errors of asyncio code that was run on Trio by mistake."""
 
-from __future__ import annotations
-
 import sys
 from traceback import walk_tb
 

@@ -1,7 +1,5 @@
 """Explains the error of a worker process in which Django was not set up."""
 
-from __future__ import annotations
-
 ADVICE = (
     "Django is not set up in this worker process: run the worker with `barnacle serve` and "
     "DJANGO_SETTINGS_MODULE, or call django.setup() at the top of the function's module"

@@ -1,7 +1,5 @@
 """Distinguishes Ctrl-C from a `KeyboardInterrupt` that user code raised."""
 
-from __future__ import annotations
-
 from types import TracebackType
 
 from barnacle_trio._base.errors import leaf_exceptions

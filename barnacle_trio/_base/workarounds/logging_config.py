@@ -1,7 +1,5 @@
 """Inspects the loggers and records of `logging`."""
 
-from __future__ import annotations
-
 import logging
 
 

@@ -4,8 +4,6 @@ An autojumping clock skips to the next deadline whenever all tasks wait. It does
 threads, so every timeout around a call of a synchronous function would expire immediately.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextvars import Context

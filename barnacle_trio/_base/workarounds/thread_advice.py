@@ -1,7 +1,5 @@
 """Explains the errors of a function that is not async, but uses the event loop from its thread."""
 
-from __future__ import annotations
-
 import threading
 
 from barnacle_trio._base.callables import function_name

@@ -5,8 +5,6 @@ call of a user function needs a cancel scope of its own, which costs about a ten
 Callers fall back to such a scope per call if `CAN_INSPECT_SCOPES` is false.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any

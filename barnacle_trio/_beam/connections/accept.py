@@ -1,7 +1,5 @@
 """Accepts incoming connections, and limits the number and duration of their handshakes."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator

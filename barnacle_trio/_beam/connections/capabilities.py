@@ -1,7 +1,5 @@
 """What a connected peer is and what it supports, as the flags of the handshake show."""
 
-from __future__ import annotations
-
 from barnacle_trio._beam.protocol.frames import Flag, is_beam, is_foreign, supports_monitors
 
 

@@ -19,8 +19,6 @@ authenticated before, with the same address and name, is exempt from the second 
 stays within the first. No peer is locked out permanently.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """An established connection to a peer: reading frames, tracking its health, and closing it."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

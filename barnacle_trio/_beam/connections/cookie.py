@@ -3,8 +3,6 @@
 Sources: OTP's documentation of the module ``auth`` and "Distributed Erlang", section "Security".
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

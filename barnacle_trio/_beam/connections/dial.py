@@ -1,7 +1,5 @@
 """Dials peers. All tasks that need the same peer share a single connection attempt."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Notices by which the sender of a message learns that the receiving node has dropped it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

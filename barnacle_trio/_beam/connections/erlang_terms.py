@@ -3,8 +3,6 @@
 Sources: "Erlang Reference Manual", Data Types, and ``file:consult/1``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -10,8 +10,6 @@ follow the handshake are returned in `HandshakeResult`, and only after the peer'
 verified.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Awaitable, Callable

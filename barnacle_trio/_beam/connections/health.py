@@ -1,7 +1,5 @@
 """Judges whether a connected peer is slow, from measurements of its connection. It does no I/O."""
 
-from __future__ import annotations
-
 import math
 
 from barnacle_trio._beam.protocol.probes import PROBE_AFTER

@@ -1,12 +1,10 @@
 """The `Network` protocol, and helpers for reading, writing and inspecting a peer's stream."""
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import suppress
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Literal, Protocol
 
 import trio
 
@@ -22,9 +20,9 @@ from barnacle_trio._base.platform.sockets import (
 )
 
 # Handles an accepted stream, and closes it afterwards.
-Accept: TypeAlias = Callable[[trio.abc.Stream], Awaitable[None]]
+type Accept = Callable[[trio.abc.Stream], Awaitable[None]]
 # Says whether the port mapper runs in this process, runs in another process, or is not used.
-PortMapperKind: TypeAlias = Literal["own", "other", "none"]
+type PortMapperKind = Literal["own", "other", "none"]
 
 # Linux's states of a socket that the peer has reset, and of one that it has closed.
 _TCP_CLOSE = 7

@@ -1,7 +1,5 @@
 """A task that is started when it first has work, and sleeps between its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -1,7 +1,5 @@
 """The table of connected peers, and the task that monitors their connections."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque
@@ -9,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import trio
 
@@ -69,7 +67,7 @@ MAX_REMEMBERED_PEERS = 10_000
 
 # Whether sending a message connects to its destination. With ``once``, a lost connection is not
 # established again.
-AutoConnect: TypeAlias = Literal["always", "once", "never"]
+type AutoConnect = Literal["always", "once", "never"]
 
 
 class PeerTable:

@@ -10,8 +10,6 @@ ends an open connection after twice the cap without an acknowledgement. A proces
 cannot lift the cap. So a connection has the cap only during a loss, and never with a full window.
 """
 
-from __future__ import annotations
-
 import trio
 
 from barnacle_trio._base.platform.retransmission import (

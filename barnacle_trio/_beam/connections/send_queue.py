@@ -3,8 +3,6 @@
 This module does no I/O. `Writer` takes the data from the queue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The TCP implementation of `Network`, which finds the ports of peers through a port mapper."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Distribution over TLS: loading the certificates, and the network that uses them."""
 
-from __future__ import annotations
-
 import codecs
 import logging
 import re
@@ -11,7 +9,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import trio
 
@@ -49,7 +47,7 @@ _PEM_BEGIN = b"-----BEGIN "
 _INDENTED_PEM_BEGIN = re.compile(rb"^[ \t]+" + _PEM_BEGIN, re.MULTILINE)
 _KEY_MISMATCH = "KEY_VALUES_MISMATCH"
 _TLS_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
-_FileStamps: TypeAlias = tuple[tuple[int, ...], ...]
+type _FileStamps = tuple[tuple[int, ...], ...]
 
 
 class TlsContexts(NamedTuple):

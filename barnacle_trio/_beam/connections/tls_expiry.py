@@ -1,7 +1,5 @@
 """Reads when a node's certificates expire, and decides when to warn of it."""
 
-from __future__ import annotations
-
 import math
 import re
 import ssl

@@ -3,8 +3,6 @@
 Source: the OTP document "Using TLS for Erlang Distribution" of its ``ssl`` application.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,13 +1,11 @@
 """`TlsOptions`, and the checks of its paths."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from barnacle_trio._base.callables import check_predicate, function_name, redacted_repr
 from barnacle_trio._base.errors import ConfigurationError
@@ -15,10 +13,10 @@ from barnacle_trio._base.formatting import as_text
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.validation import check_choice
 
-NameCheck: TypeAlias = Literal["host", "any"] | Callable[[NodeName, Mapping[str, Any]], bool]
+type NameCheck = Literal["host", "any"] | Callable[[NodeName, Mapping[str, Any]], bool]
 
-FilePath: TypeAlias = str | Path
-TlsVersion: TypeAlias = Literal["1.2", "1.3"]
+type FilePath = str | Path
+type TlsVersion = Literal["1.2", "1.3"]
 
 # The dashes of PEM, the same in Base64, or the body of a key. That begins with an ASN.1 sequence,
 # and has at least 64 characters, of which `Path` removes some slashes.

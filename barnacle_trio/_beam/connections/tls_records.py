@@ -1,7 +1,5 @@
 """Encrypts and decrypts the data of an established TLS connection, without a task."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Writes the outgoing frames of a connection to its stream."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

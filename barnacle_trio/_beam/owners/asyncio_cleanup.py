@@ -3,8 +3,6 @@
 Cleanup code on Trio shields itself. On asyncio, it relies on being cancelled only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import trio

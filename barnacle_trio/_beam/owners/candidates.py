@@ -8,8 +8,6 @@ seconds in one step, such as a registration that waits for a frozen member.
 This module only observes: it sends no messages, and no decision depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

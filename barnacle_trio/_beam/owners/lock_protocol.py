@@ -5,12 +5,10 @@ node with the greatest name is asked first, and the others only if it agrees. Th
 several contenders win; otherwise each might lock some of the nodes, and none all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, TypeAlias
+from typing import Any
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.rates import backoff
@@ -32,7 +30,7 @@ GLOBAL = Atom("global")
 GLOBAL_NAME_SERVER = Atom("global_name_server")
 
 # Identifies a resource, requester or name. Keys are equal if Erlang considers the terms identical.
-Key: TypeAlias = bytes
+type Key = bytes
 
 
 def term_key(term: Any) -> Key:

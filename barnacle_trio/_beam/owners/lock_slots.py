@@ -1,10 +1,8 @@
 """Limits how many locks the tasks of one node request and hold concurrently."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Set
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import trio
 
@@ -20,7 +18,7 @@ MAX_CONCURRENT_ATTEMPTS = 500
 MAX_HELD_LOCKS = 20_000
 
 # Requests a lock once. It returns the peers that granted the lock, or None if it failed.
-Attempt: TypeAlias = Callable[[], Awaitable[Set[NodeName] | None]]
+type Attempt = Callable[[], Awaitable[Set[NodeName] | None]]
 
 
 class Requester(Protocol):

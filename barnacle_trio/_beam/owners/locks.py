@@ -1,7 +1,5 @@
 """Acquires cluster-wide locks for local tasks, and grants locks to all nodes."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """Makes this node a member of ``global``: it keeps the names, and merges with other members."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Global names for a member, which has a full copy of the name table."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncIterator, Set

@@ -10,8 +10,6 @@ have been registered in the meantime. This comparison locks only the two nodes. 
 a full merge follows.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Sequence, Set

@@ -4,8 +4,6 @@ A *tag* identifies one merge attempt on one node. A *locker* is the process that
 in the requester id of the names lock. *External* names belong to processes on C nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
@@ -55,10 +53,10 @@ class NameDeletion(NamedTuple):
 # cannot forge one.
 PackedEntry: TypeAlias = bytearray
 
-NameChange: TypeAlias = NameEntry | NameDeletion | PackedEntry
+type NameChange = NameEntry | NameDeletion | PackedEntry
 
 # The requester id of the names lock during a merge: both lockers, in Erlang's term order.
-Lockers: TypeAlias = list[Pid]
+type Lockers = list[Pid]
 
 
 class Connect(NamedTuple):
@@ -152,7 +150,7 @@ class RemoveConnection(NamedTuple):
     node: NodeName
 
 
-Message: TypeAlias = (
+type Message = (
     Connect
     | Ack
     | InSync

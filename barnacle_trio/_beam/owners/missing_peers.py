@@ -4,8 +4,6 @@ When a frozen process resumes, it finds that its peers have disconnected it. The
 then look free, although those peers are healthy and about to reconnect.
 """
 
-from __future__ import annotations
-
 import trio
 
 from barnacle_trio._base.names import NodeName

@@ -1,11 +1,9 @@
 """A member's table of global names, bulk updates to it, and conflict resolution."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -53,7 +51,7 @@ NAME_CONFLICT = Atom("global_name_conflict")
 # A `NameEntry` whose name, pid and method are encoded. A table can have tens of thousands of rows,
 # and garbage collection pauses all tasks. The collector skips plain tuples of bytes, but it would
 # visit named tuples.
-_Row: TypeAlias = tuple[bytes, bytes, bytes, NodeName | None]
+type _Row = tuple[bytes, bytes, bytes, NodeName | None]
 _PID: Final = 1
 _REGISTRAR: Final = 3
 

@@ -1,11 +1,9 @@
 """The interface for global names, and its implementation for guests."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -33,7 +31,6 @@ from .messages import read_nodes
 
 logger = logging.getLogger("barnacle_trio.messages")
 
-Result = TypeVar("Result")
 
 YES = Atom("yes")
 TWO_NAMES = Atom("two_names")

@@ -9,8 +9,6 @@ removed again in an endless loop. To avoid that, it *isolates* itself: it discon
 members, and shares no names until it can connect to that node.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -5,8 +5,6 @@ a few crashes of its own, and stands by in between, which looks like a steady ru
 A node therefore also counts the crashes that it sees while it monitors the owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any

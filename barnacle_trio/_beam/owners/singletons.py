@@ -1,7 +1,5 @@
 """Runs a job or a gen_server on one node of the cluster at a time, under a global name."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Awaitable, Callable
@@ -33,7 +31,7 @@ from barnacle_trio.etf import Atom
 from .candidates import Candidate, Candidates, create_candidate, singleton_label
 from .lock_protocol import retry_delay
 from .locks import NODE_CLOSED, ExclusiveWork, NodeContext
-from .names import GlobalNames, Result
+from .names import GlobalNames
 from .singleton_crashes import SingletonCrashes
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -67,7 +65,7 @@ class Singletons:
         self.candidates = Candidates(names, context.joining, work, self._quorum_problem)
         self.crashes = SingletonCrashes()
 
-    async def run(
+    async def run[Result](
         self,
         name: Any,
         job: Callable[[], Awaitable[Result]],
@@ -97,7 +95,7 @@ class Singletons:
         await trio.lowlevel.checkpoint()
         return None
 
-    async def _compete(
+    async def _compete[Result](
         self,
         name: Any,
         job: Callable[[], Awaitable[Result]],
@@ -213,7 +211,7 @@ class Singletons:
                 await trio.sleep(self._names.loss_detection_delay * random.random())
         return True
 
-    async def _run_job(
+    async def _run_job[Result](
         self,
         name: Any,
         job: Callable[[], Awaitable[Result]],

@@ -1,7 +1,5 @@
 """Counts the calls that this node is serving, so that a graceful shutdown can wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Peers can only call functions that were passed to `Node.expose`. While a call ru
 of this node: it can be monitored, linked and killed.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math
@@ -13,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -59,10 +57,10 @@ LINK = Atom("link")
 
 _POSITIONAL_KINDS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
-Function: TypeAlias = Callable[..., Any]
+type Function = Callable[..., Any]
 # Functions that peers may call: ``{("module", "function"): function}``. Names may be `Atom`.
-Functions: TypeAlias = Mapping[tuple[Any, Any], Function]
-SendReply: TypeAlias = Callable[[Any], object]
+type Functions = Mapping[tuple[Any, Any], Function]
+type SendReply = Callable[[Any], object]
 
 
 class CallRefused(Exception):

@@ -1,7 +1,5 @@
 """Gen_servers in Python: processes that pass messages to a handler, and restart after a crash."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
@@ -9,7 +7,7 @@ from functools import partial
 from math import inf
 from time import perf_counter
 from types import FunctionType
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 from weakref import WeakSet
 
 import trio
@@ -62,7 +60,7 @@ class CallHandler(Protocol):
 
 # The handler of a process: a function ``(request) -> reply``, or an object with methods. Functions
 # and methods that are not async run in a thread.
-Handler: TypeAlias = Callable[[Any], Any] | CallHandler
+type Handler = Callable[[Any], Any] | CallHandler
 
 
 class GenServer:

@@ -7,8 +7,6 @@ A BEAM node also forwards each logger event to the node of the group leader, and
 handler then skips the event (the ``remote_gl`` filter). If not logged here, the event is lost.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import reprlib

@@ -8,8 +8,6 @@ Changes are merged instead of being queued for their subscribers. A slow subscri
 little memory, and does not see a process that joined and left between two reads.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import weakref

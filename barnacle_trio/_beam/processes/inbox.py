@@ -1,7 +1,5 @@
 """The message queue of a local process. `Mailbox` is its public interface."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -41,7 +39,7 @@ KILLED = Atom("killed")
 NO_MESSAGE: Any = object()
 
 Match: TypeAlias = Callable[[Any], bool]
-WakeCallback: TypeAlias = Callable[[outcome.Outcome[Any]], object]
+type WakeCallback = Callable[[outcome.Outcome[Any]], object]
 
 
 @pickle_by_name

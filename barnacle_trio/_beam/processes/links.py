@@ -1,7 +1,5 @@
 """Links between processes, and the exit signals that travel over them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The public handles of a local process: `Process`, and `Mailbox`, which can also receive."""
 
-from __future__ import annotations
-
 from threading import get_ident
 from typing import Any, NoReturn, Self
 

@@ -1,7 +1,5 @@
 """Sends messages to pids, names and aliases, and calls gen_servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any

@@ -1,9 +1,7 @@
 """Tracks the monitors that local processes create, and the monitors that watch local processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.protocol import control
@@ -16,7 +14,7 @@ from .signals import SYSTEM_LIMIT, AnyDest, GlobalName, Signals, locate
 from .table import ProcessEntry, ProcessTable, WatchKey
 
 # Called with the exit reason, at most once.
-OnDown: TypeAlias = Callable[[Any], None]
+type OnDown = Callable[[Any], None]
 
 # Looks up a name in the background, then calls back with the pid or the reason for the failure.
 FindGlobalName = Callable[[GlobalName, Callable[[Pid | Atom], None]], None]

@@ -1,7 +1,5 @@
 """Serves the registered names that every node must have, such as ``net_kernel`` and ``rex``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The base class of outgoing calls that are waiting for a reply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ signal between local processes is handled like a signal from a peer, but bypasse
 rules come from OTP's "Distribution Protocol", and from "Processes" in its reference manual.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -4,10 +4,8 @@ A call is a spawn request for ``erpc:execute_call/4`` with the option ``monitor`
 exits with the result of the function as its exit reason. OTP's "erpc" module defines these reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import trio
 from outcome import Error, Outcome, Value
@@ -249,7 +247,7 @@ class CallResult(NamedTuple):
 
 
 # Converts a result into the term that the caller receives.
-ReplyForm: TypeAlias = Callable[[CallResult], Any]
+type ReplyForm = Callable[[CallResult], Any]
 
 
 def undefined_function_error(

@@ -1,13 +1,11 @@
 """Sends signals to other nodes and between local processes, and resolves destinations."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import trio
 
@@ -34,8 +32,6 @@ SYSTEM_LIMIT = Atom("system_limit")
 MAX_PAST_PEERS = 10_000
 # When a process exits, this many processes are notified before other tasks get to run.
 NOTIFY_BATCH_SIZE = 250
-
-T = TypeVar("T")
 
 
 def parties(message: control.Message) -> Parties:
@@ -174,7 +170,7 @@ class Signals:
         finally:
             self.is_dispatching = False
 
-    def notify_all(self, items: Sequence[T], notify: Callable[[T], object]) -> None:
+    def notify_all[T](self, items: Sequence[T], notify: Callable[[T], object]) -> None:
         """Call ``notify`` for each item.
 
         Only the first batch is processed immediately. A background task processes the others, so
@@ -202,7 +198,7 @@ class Signals:
                 notify(item)
             self.dispatch_local()
 
-    async def _notify_in_batches(
+    async def _notify_in_batches[T](
         self, remaining: Iterator[T], notify: Callable[[T], object]
     ) -> None:
         try:
@@ -352,7 +348,7 @@ class Signals:
 
 
 # The destination of a message: a pid, an alias, or ``(registered name, node)``.
-Dest: TypeAlias = Pid | Reference | tuple[str | Atom, str | Atom]
+type Dest = Pid | Reference | tuple[str | Atom, str | Atom]
 
 
 @pickle_by_name
@@ -368,7 +364,7 @@ class GlobalName:
 
 
 # A destination that may have to be looked up first.
-AnyDest: TypeAlias = Dest | GlobalName
+type AnyDest = Dest | GlobalName
 
 
 def locate(dest: Dest) -> tuple[NodeName, Pid | Atom]:

@@ -1,11 +1,9 @@
 """The table of local processes, with their links and monitors."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import trio
 
@@ -21,12 +19,12 @@ MAX_LINKS_OR_MONITORS = 100_000
 
 # Handles a message that is addressed to the node itself. The arguments are the sender's node, the
 # message and its size in bytes.
-ServiceHandler: TypeAlias = Callable[[NodeName, Any, int], None]
+type ServiceHandler = Callable[[NodeName, Any, int], None]
 
 # Identifies a monitor on a local process: the watcher's encoded pid, followed by the encoded
 # reference. Peers choose the references, so a reference is not unique by itself. The key stays
 # encoded because every incoming call creates a monitor, and the compiled code skips decoding it.
-WatchKey: TypeAlias = bytes
+type WatchKey = bytes
 
 
 @dataclass(slots=True)

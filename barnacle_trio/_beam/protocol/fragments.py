@@ -8,13 +8,11 @@ sent ("Processes", section "Signals", of OTP's reference manual). While a large 
 later signals from the same sender to the same receiver wait in a queue called a lane.
 """
 
-from __future__ import annotations
-
 import io
 from collections import Counter, deque
 from collections.abc import Iterable
 from struct import Struct
-from typing import Any, TypeAlias
+from typing import Any
 
 from barnacle_trio._base.errors import RemoteProtocolError
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference
@@ -286,9 +284,9 @@ def _find_truncated_binary(body: bytes, offset: int) -> tuple[int, int]:
 # -- ordering signals behind large messages --------------------------------------------------------
 
 # A sender or receiver: a process, given by pid, name or alias. None stands for any process.
-Party: TypeAlias = Pid | Atom | Reference | None
-Parties: TypeAlias = tuple[Party, Party]  # the sender and the receiver of a signal
-Item: TypeAlias = bytes | Transfer  # a whole frame, or a large message that is sent in fragments
+type Party = Pid | Atom | Reference | None
+type Parties = tuple[Party, Party]  # the sender and the receiver of a signal
+type Item = bytes | Transfer  # a whole frame, or a large message that is sent in fragments
 
 # If a lane holds more (sender, receiver) pairs than this limit, all new signals must wait in it.
 MAX_PAIRS_PER_LANE = 64

@@ -8,12 +8,9 @@ Connected Nodes", except for `Flag.MANDATORY_25_DIGEST`: the document gives bit 
 runtime uses bit 26.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntFlag
 from functools import lru_cache
-from typing import TypeVar
 
 from barnacle_trio._base.errors import RemoteProtocolError
 
@@ -147,7 +144,6 @@ MAX_FRAME_BYTES = 64 * 1024 * 1024
 
 TICK = bytes(4)  # an empty frame, which only shows that the sender is alive
 
-Data = TypeVar("Data", bytes, memoryview)
 
 _LENGTH = struct.Struct(">I")
 _SMALL_READ_BYTES = 4096  # Smaller reads are merged into a shared buffer.
@@ -178,7 +174,7 @@ class FrameDecoder:
         self._tail = bytearray()
         self._failed = False
 
-    def feed(self, data: Data) -> list[Data | bytes]:
+    def feed[Data: (bytes, memoryview)](self, data: Data) -> list[Data | bytes]:
         """Add data, and return the bodies of all frames that it completes. A tick is ``b""``.
 
         If ``data`` is a view, the bodies that lie wholly within it are views too.
@@ -240,7 +236,9 @@ class FrameDecoder:
         self._tail = bytearray()
         return buffered
 
-    def _finish_header(self, data: Data, frames: list[Data | bytes]) -> int:
+    def _finish_header[Data: (bytes, memoryview)](
+        self, data: Data, frames: list[Data | bytes]
+    ) -> int:
         """Add data to an incomplete length field, and return the number of bytes consumed."""
         header = self._header
         offset = min(4 - len(header), len(data))
@@ -252,7 +250,9 @@ class FrameDecoder:
                 frames.append(b"")
         return offset
 
-    def _finish_body(self, data: Data, offset: int, frames: list[Data | bytes]) -> int:
+    def _finish_body[Data: (bytes, memoryview)](
+        self, data: Data, offset: int, frames: list[Data | bytes]
+    ) -> int:
         """Add data to the incomplete body, and return the offset after the bytes consumed."""
         part = data[offset : offset + self._missing]
         self._missing -= len(part)

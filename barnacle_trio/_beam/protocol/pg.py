@@ -4,11 +4,9 @@ Source: the exchange protocol described at the top of OTP's ``pg`` module. An OT
 crashes on any other message, so send only those that `discover`, `sync`, `join` and `leave` build.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from barnacle_trio.etf import Atom, EncodeError, Pid, decode, encode
 from barnacle_trio.etf._encode import canonical
@@ -27,10 +25,10 @@ JOIN = Atom("join")
 LEAVE = Atom("leave")
 
 # A group name can be any term. Its key is a canonical encoding, so equal terms have equal keys.
-Key: TypeAlias = bytes
+type Key = bytes
 # How often each process is a member. A worker joins once for each of its slots, so the cost of a
 # group must depend on its processes, and not on its memberships.
-Counts: TypeAlias = Mapping[Pid, int]
+type Counts = Mapping[Pid, int]
 
 
 class Discover(NamedTuple):
@@ -62,7 +60,7 @@ class Leave(NamedTuple):
     groups: list[Key]
 
 
-Message: TypeAlias = Discover | Sync | Join | Leave
+type Message = Discover | Sync | Join | Leave
 _PLACEHOLDER_PID = Pid(node=Atom("nobody@nowhere"), id=0, serial=0, creation=0)
 
 

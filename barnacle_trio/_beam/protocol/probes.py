@@ -8,8 +8,6 @@ machine) reads the data in its sockets before it declares any peer failed.
 A tick is an empty keepalive frame. A probe is a ping request, to which the peer replies.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Replies to OTP's ``sys`` module, which inspects or stops a process from a shell."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A moving average of durations."""
 
-from __future__ import annotations
-
 _WEIGHT = 1 / 8  # Of a new sample, as in TCP's estimate of the round-trip time.
 
 

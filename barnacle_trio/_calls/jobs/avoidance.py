@@ -4,8 +4,6 @@ Such a worker fails quickly, so it would always be the least busy one and attrac
 module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

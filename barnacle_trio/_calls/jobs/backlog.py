@@ -1,7 +1,5 @@
 """The jobs that wait at their submitter."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Hashable, Iterator

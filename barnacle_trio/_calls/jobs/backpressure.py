@@ -4,8 +4,6 @@ A call gives up its slot while it waits for a nested call. Without this module, 
 calls a slower one would therefore start all calls that reach it, and no queue would hold them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -1,14 +1,12 @@
 """Implements `Node.run_jobs`: reads job arguments ahead, and buffers the results."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from time import perf_counter
 from types import TracebackType
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 import trio
 
@@ -21,7 +19,7 @@ from barnacle_trio._base.user_code import (
 )
 from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio.etf import EncodeError
-from .job import Job, Result
+from .job import Job
 from .pending import PendingJob, RetryPolicy
 from .slots import slot_released
 from .submitter import Submitter
@@ -39,7 +37,7 @@ BLOCKING_WARNING_SECONDS = 0.5
 # Only items that the iterable needs at least this many seconds to produce count as blocking.
 MIN_BLOCKING_SECONDS = 0.02
 
-Arguments: TypeAlias = Iterable[Any] | AsyncIterable[Any]
+type Arguments = Iterable[Any] | AsyncIterable[Any]
 
 
 @asynccontextmanager
@@ -271,7 +269,7 @@ class Feeder:
             self._changed = None
 
 
-class JobResults(trio.abc.ReceiveChannel[Job[Result]]):
+class JobResults[Result = Any](trio.abc.ReceiveChannel[Job[Result]]):
     """The finished jobs of `Node.run_jobs`, with the methods of `trio.MemoryReceiveChannel`."""
 
     def __init__(self, channel: trio.MemoryReceiveChannel[tuple[Job, int]], feeder: Feeder) -> None:

@@ -1,7 +1,5 @@
 """Decides which worker gets which of a submitter's jobs, without doing I/O or reading a clock."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

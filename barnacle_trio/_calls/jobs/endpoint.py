@@ -1,7 +1,5 @@
 """The process of a submitter or a worker: its messages, its monitors and its timer."""
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

@@ -1,33 +1,27 @@
 """The order in which jobs wait, at submitters and at workers."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from itertools import islice
-from typing import Generic, TypeVar
-
-_Lane = TypeVar("_Lane", bound=Hashable)
-_Item = TypeVar("_Item", bound=Hashable)
 
 
-class FairQueue(Generic[_Lane, _Item]):
+class FairQueue[Lane: Hashable, Item: Hashable]:
     """A set of FIFO queues, called lanes, which are served round-robin.
 
     Adding and removing an item take constant time. ``deadline_of`` returns an item's deadline.
     """
 
-    def __init__(self, deadline_of: Callable[[_Item], float] = lambda _item: math.inf) -> None:
+    def __init__(self, deadline_of: Callable[[Item], float] = lambda _item: math.inf) -> None:
         self.length = 0
         self._deadline_of = deadline_of
-        self._lanes: OrderedDict[_Lane, OrderedDict[_Item, None]] = OrderedDict()
+        self._lanes: OrderedDict[Lane, OrderedDict[Item, None]] = OrderedDict()
 
-    def __iter__(self) -> Iterator[_Item]:
+    def __iter__(self) -> Iterator[Item]:
         for items in self._lanes.values():
             yield from items
 
-    def add(self, lane: _Lane, item: _Item, *, first: bool = False) -> None:
+    def add(self, lane: Lane, item: Item, *, first: bool = False) -> None:
         """Append an item to a lane, or prepend it if ``first`` is true.
 
         An item that is already in the lane keeps its position.
@@ -44,7 +38,7 @@ class FairQueue(Generic[_Lane, _Item]):
             items.move_to_end(item, last=False)
         self.length += 1
 
-    def discard(self, lane: _Lane, item: _Item) -> bool:
+    def discard(self, lane: Lane, item: Item) -> bool:
         """Remove an item, and return whether it was queued."""
         items = self._lanes.get(lane)
         if items is None or item not in items:
@@ -56,18 +50,18 @@ class FairQueue(Generic[_Lane, _Item]):
             del self._lanes[lane]
         return True
 
-    def rotate(self, lane: _Lane) -> None:
+    def rotate(self, lane: Lane) -> None:
         """Move a lane that has had its turn to the back of the round-robin order."""
         if lane in self._lanes:
             self._lanes.move_to_end(lane)
 
-    def ends(self) -> Iterator[_Item]:
+    def ends(self) -> Iterator[Item]:
         """Yield the first and the last item of each lane."""
         for items in self._lanes.values():
             yield next(iter(items))
             yield next(reversed(items))
 
-    def newest(self, count: int) -> Iterator[_Item]:
+    def newest(self, count: int) -> Iterator[Item]:
         """Yield the last ``count`` items of each lane."""
         for items in self._lanes.values():
             yield from islice(reversed(items), count)
@@ -75,9 +69,9 @@ class FairQueue(Generic[_Lane, _Item]):
     def choose(
         self,
         cutoff: float = -math.inf,
-        is_eligible: Callable[[_Lane], bool] | None = None,
-        accepts: Callable[[_Item], bool] | None = None,
-    ) -> _Item | None:
+        is_eligible: Callable[[Lane], bool] | None = None,
+        accepts: Callable[[Item], bool] | None = None,
+    ) -> Item | None:
         """Return the next item without removing it, or None if no item qualifies.
 
         Lanes that fail ``is_eligible`` and items that fail ``accepts`` are skipped. If the next
@@ -97,11 +91,11 @@ class FairQueue(Generic[_Lane, _Item]):
 
     def _find_fresher(
         self,
-        best: _Item,
+        best: Item,
         cutoff: float,
-        is_eligible: Callable[[_Lane], bool] | None,
-        accepts: Callable[[_Item], bool] | None,
-    ) -> _Item:
+        is_eligible: Callable[[Lane], bool] | None,
+        accepts: Callable[[Item], bool] | None,
+    ) -> Item:
         """Return an item to serve instead of ``best``, whose deadline is before ``cutoff``.
 
         This checks the newest item of each lane, and returns the first whose deadline is ``cutoff``

@@ -14,8 +14,6 @@ There, the same window is divided into fewer and larger messages. The window doe
 grants for free slots, so messages grow only if the link can carry one for every slot in good time.
 """
 
-from __future__ import annotations
-
 import math
 
 from .protocol import ENTRY_BYTES, SHARED_MESSAGE_BYTES

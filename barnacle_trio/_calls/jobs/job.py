@@ -1,15 +1,11 @@
 """`Job`, which holds the outcome of a finished job, and the errors for timeouts."""
 
-from __future__ import annotations
-
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
 from barnacle_trio._base.errors import copy_exception
 from barnacle_trio._base.names import NodeName
-
-Result = TypeVar("Result", default=Any)  # A bare `Job` is a complete annotation.
 
 
 class JobTimeoutError(trio.TooSlowError, TimeoutError):
@@ -27,7 +23,7 @@ class Overloaded(JobTimeoutError):
     """
 
 
-class Job(Generic[Result]):
+class Job[Result = Any]:
     """A finished job or call; see `Node.run_jobs` and `Node.run_many`."""
 
     __slots__ = ("_error", "_result", "argument", "node")
@@ -58,7 +54,7 @@ class Job(Generic[Result]):
         return self._result
 
 
-def take_result(job: Job[Result]) -> Result:
+def take_result[Result = Any](job: Job[Result]) -> Result:
     """Return a job's result or raise its error, and remove the error from the job.
 
     Otherwise, the job and the error would form a reference cycle through the traceback, which keeps

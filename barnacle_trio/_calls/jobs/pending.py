@@ -1,7 +1,5 @@
 """A submitter's records of its unfinished jobs, and of its workers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ An ordinary grant leaves its slot idle for a round trip. An *advance grant* has 
 calls wait at the worker. They are lost with that worker, so only `Node.run_many` sends calls ahead.
 """
 
-from __future__ import annotations
-
 import math
 
 # A call that was sent ahead goes back to its submitter if it has not started in this many seconds.

@@ -1,7 +1,5 @@
 """Lets a worker act as a gen_server: ordinary calls become jobs, and ``sys`` can inspect it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The messages between submitters and workers. See "Jobs" in docs/internals/protocol.md."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from enum import IntEnum

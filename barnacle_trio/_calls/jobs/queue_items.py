@@ -1,7 +1,5 @@
 """A worker's records of what waits for its slots, and of what occupies them; see `scheduler.py`."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple

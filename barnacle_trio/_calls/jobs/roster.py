@@ -1,7 +1,5 @@
 """Keeps track of a submitter's workers, and of those among them that can take jobs."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Mapping

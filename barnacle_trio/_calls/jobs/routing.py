@@ -1,7 +1,5 @@
 """Decides which of a submitter's workers may get a job."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 from functools import partial

@@ -8,8 +8,6 @@ that turn. Any other job is part of an `Arrival`, which waits for a slot in the 
 reservations. Arrivals differ only in how long they may wait before they are returned.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from functools import partial

@@ -1,7 +1,5 @@
 """A worker's side of the job protocol: one session for each submitter."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator

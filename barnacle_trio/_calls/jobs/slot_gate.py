@@ -1,7 +1,5 @@
 """Keeps a worker to one slot until its function has shown that its calls may overlap."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

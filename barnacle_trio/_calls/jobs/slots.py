@@ -1,7 +1,5 @@
 """Lets a running job give up its slot while it waits for the nested jobs that it submits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

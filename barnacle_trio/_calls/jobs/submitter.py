@@ -1,7 +1,5 @@
 """The process that sends jobs to workers. A node has one for each job name and nesting level."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Timers that need no task."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Decides how many short jobs share a turn. This module does no I/O and reads no clock."""
 
-from __future__ import annotations
-
 from .queue_items import Turn
 
 # Short jobs are granted in groups that take about this many seconds to run.

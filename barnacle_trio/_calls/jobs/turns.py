@@ -1,7 +1,5 @@
 """Runs the jobs of a turn (one use of a worker slot), as batches or one after the other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Protocol

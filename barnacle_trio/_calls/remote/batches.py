@@ -1,11 +1,9 @@
 """Translates between single calls and an implementation that takes a list for each parameter."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import NoneType
-from typing import Any, TypeAlias
+from typing import Any
 
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._conversion.evaluation import namespace_of
@@ -15,7 +13,7 @@ from .signature import Signature
 _SCALARS = (bool, int, float, str, bytes)
 
 # The positional and keyword arguments of one call, including the defaults.
-Arguments: TypeAlias = tuple[list[Any], dict[str, Any]]
+type Arguments = tuple[list[Any], dict[str, Any]]
 
 
 def check_batchable(signature: Signature) -> None:

@@ -3,11 +3,9 @@
 Both sides apply the same rules: the caller to choose a worker, and the worker to run the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._conversion.api import ConversionError
@@ -22,7 +20,7 @@ from .declaration import (
 from .protocol import ARGS, KWARGS, named_items
 
 # The number of a call's positional arguments, followed by the names of its keywords.
-Shape: TypeAlias = tuple[Any, ...]
+type Shape = tuple[Any, ...]
 
 MAX_CACHED_SHAPES = 64  # For each worker of a function.
 

@@ -1,7 +1,5 @@
 """One call of a remote function. Trio, asyncio and threads differ only in how they wait for it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

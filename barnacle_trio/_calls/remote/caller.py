@@ -1,7 +1,5 @@
 """What the calls of a node share: their submitters, and the connections that they need."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from functools import partial

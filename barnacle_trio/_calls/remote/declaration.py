@@ -1,10 +1,8 @@
 """`Declaration`: what a caller and a worker tell each other about their versions of a function."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from barnacle_trio._base.errors import ConfigurationError, printable
 from barnacle_trio._base.forks import cached_property
@@ -41,7 +39,7 @@ _NAMED = Atom("named")
 _RECORDS = Atom("records")
 _LAYOUTS = Atom("layouts")
 
-TermKinds: TypeAlias = frozenset[str] | None  # None stands for all kinds.
+type TermKinds = frozenset[str] | None  # None stands for all kinds.
 
 
 class ValueKinds(NamedTuple):

@@ -1,7 +1,5 @@
 """Explains, from the ``pg`` groups of the cluster, why a call has found no worker."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Sends the exceptions that a function lists in ``raises``, and rebuilds them at the caller."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import typing

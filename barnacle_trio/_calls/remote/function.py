@@ -1,7 +1,5 @@
 """The decorator `remote`, and the `RemoteFunction` that it returns."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import sys
@@ -10,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import update_wrapper
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, NoReturn, Protocol, Self, overload
 
 from barnacle_trio._base.callables import function_name, redacted_repr, signature_of
 from barnacle_trio._base.errors import ConfigurationError, printable
@@ -31,10 +29,6 @@ from .signature import Signature
 from .source import Source, is_bare_wrapper, read_source
 
 MAX_NAME_CHARS = 200  # The name becomes part of an atom.
-
-P = ParamSpec("P")
-Result = TypeVar("Result")
-Result_co = TypeVar("Result_co", covariant=True)
 
 
 @dataclass(frozen=True, eq=False)
@@ -162,7 +156,7 @@ class _Unchanged:
 _UNCHANGED: Any = _Unchanged()
 
 
-class RemoteFunction(Generic[P, Result_co]):
+class RemoteFunction[**P, Result_co]:
     """A function that nodes can serve and call. The decorator `remote` creates it.
 
     Calling the object runs the function locally, with the declared defaults. That ignores its
@@ -412,7 +406,9 @@ def with_max_concurrent[**P, Result](
 
 
 class _Decorator(Protocol):
-    def __call__(self, function: Callable[P, Result], /) -> RemoteFunction[P, Result]: ...
+    def __call__[**P, Result](
+        self, function: Callable[P, Result], /
+    ) -> RemoteFunction[P, Result]: ...
 
 
 @overload

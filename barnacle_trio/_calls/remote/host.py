@@ -1,7 +1,5 @@
 """What remote functions need from their node."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 import trio

@@ -1,7 +1,5 @@
 """Checks that a callable fits the parameters of the remote function that it implements."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from inspect import Parameter

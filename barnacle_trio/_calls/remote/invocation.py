@@ -3,8 +3,6 @@
 They all happen where the function runs: in its thread, task or worker process.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,18 +1,16 @@
 """Lists the fields of a function's records, and finds those that another version has replaced."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from barnacle_trio._conversion.base import Conversion, Style
 
 # The outermost records within an annotation, such as both in ``list[Circle | Square]``. They are
 # indexes into a list of layouts, because a record can contain itself.
-Records: TypeAlias = tuple[int, ...]
+type Records = tuple[int, ...]
 # A field, and the field that another version has instead, each as ``Class.field``.
-Replacement: TypeAlias = tuple[str, str]
+type Replacement = tuple[str, str]
 
 _EXTRA_ITEMS = "**"  # Like a field's name, for the records in the extra items of a `TypedDict`.
 

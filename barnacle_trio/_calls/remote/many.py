@@ -1,7 +1,5 @@
 """Implements `Node.run_many`, as `Node.run_jobs` with conversions, timeouts and spans."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Enforces ``timeout`` and ``start_timeout`` for the calls of one `Node.run_many` block."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 

@@ -1,7 +1,5 @@
 """Finds the name of the module that a function belongs to, even in the main program."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Carries the values of `propagate_context` in the request of a call."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """The names and terms of remote functions. See "Remote functions" in docs/internals/protocol.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from barnacle_trio.etf import Atom

@@ -1,7 +1,5 @@
 """Implements `Node.stream` for remote functions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf

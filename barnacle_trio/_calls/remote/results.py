@@ -1,7 +1,5 @@
 """Explains a result that exceeds a node's limits. The caller must know that the work was done."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts the arguments and results of a remote function, as its annotations say."""
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections import abc

@@ -3,8 +3,6 @@
 A function without a source, such as one from ``exec``, counts as one with code and no decorators.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import linecache
@@ -12,10 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 # An empty body has only ``...`` or a docstring. A placeholder raises `NotImplementedError`.
-Body: TypeAlias = Literal["code", "empty", "placeholder"]
+type Body = Literal["code", "empty", "placeholder"]
 
 
 class Source(NamedTuple):

@@ -1,7 +1,5 @@
 """Gets a remote generator started, by submitting a job that names the reader."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from math import inf
 from typing import Any

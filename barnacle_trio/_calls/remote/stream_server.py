@@ -1,7 +1,5 @@
 """Serves a remote generator. Each stream is a job, which holds a slot while the generator runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Django's refers to itself, and pydantic's is compiled, so neither can be copied 
 attribute. This module imports neither library: it gets their classes from ``raises``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

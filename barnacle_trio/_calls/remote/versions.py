@@ -1,7 +1,5 @@
 """Keeps track of the versions of each function that the connected workers have declared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

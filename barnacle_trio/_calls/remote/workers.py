@@ -1,7 +1,5 @@
 """Implements `Node.workers`, from the ``pg`` groups of the cluster."""
 
-from __future__ import annotations
-
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio.etf import Atom

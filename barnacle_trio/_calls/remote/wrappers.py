@@ -7,14 +7,12 @@ A wrapper that finishes the call in its thread is really a plain function, whose
 overlap by default. Only its result shows that it does not, which is reported to a `SlotGate`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection
 from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import trio
 
@@ -23,7 +21,7 @@ from barnacle_trio._base.workarounds.thread_advice import is_no_loop_error
 from barnacle_trio._calls.jobs.slot_gate import SlotGate
 from .invocation import Around
 
-_Variables: TypeAlias = dict[ContextVar[Any], Any]
+type _Variables = dict[ContextVar[Any], Any]
 
 
 def is_async_def(function: Callable[..., Any]) -> bool:

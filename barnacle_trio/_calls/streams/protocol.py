@@ -15,8 +15,6 @@ The stream of a remote function is opened by a job instead, and begins with ``{R
 Server}}``. See "Remote generators" in docs/internals/protocol.md.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from barnacle_trio.etf import Atom

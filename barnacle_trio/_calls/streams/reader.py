@@ -1,7 +1,5 @@
 """Finds a stream server, and reads the items of a stream from it."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import deque

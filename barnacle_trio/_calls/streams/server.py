@@ -1,7 +1,5 @@
 """Serves streams: runs a generator for each reader, and sends it the items."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Coroutine

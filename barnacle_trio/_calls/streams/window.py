@@ -4,8 +4,6 @@ As with TCP's receive window, the size follows what the reader takes in a round 
 window would only fill buffers: the reader's if it is slow, and the connection's if the network is.
 """
 
-from __future__ import annotations
-
 import math
 
 from barnacle_trio._execution.item_buffer import MAX_BUFFER_BYTES

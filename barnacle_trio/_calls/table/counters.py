@@ -1,14 +1,12 @@
 """Counts the calls of remote functions on one node. Every call runs this code, so it is cheap."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Literal, TypeAlias
 
-RunResult: TypeAlias = Literal["ok", "error", "cancelled"]
+type RunResult = Literal["ok", "error", "cancelled"]
 """How a call ended at its worker."""
 Outcome: TypeAlias = Literal["ok", "error", "timeout", "overloaded", "lost", "cancelled"]
 """How a call ended for its caller."""
@@ -163,7 +161,7 @@ class FunctionCounters:
         return count / (RATE_SECONDS + now % STEP_SECONDS)
 
 
-Observer: TypeAlias = Callable[[Literal["run_time", "wait_time"], str, float], object]
+type Observer = Callable[[Literal["run_time", "wait_time"], str, float], object]
 """Receives each duration, with its kind and the name of its function."""
 
 

@@ -1,7 +1,5 @@
 """Merges the reports of all nodes into the table. docs/guides/status.md describes its fields."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field

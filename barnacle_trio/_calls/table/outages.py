@@ -4,8 +4,6 @@ A call has *gone wrong* if it raised an unlisted exception or timed out. Most fu
 the activity of the workers, by node, and return the description of a problem, by its kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

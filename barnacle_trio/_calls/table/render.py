@@ -4,8 +4,6 @@ The table may come from another node. If it is malformed, these functions raise 
 `TypeError`, `ValueError`, `ArithmeticError` or `AttributeError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One node's report on its remote functions, and its JSON form. See docs/internals/protocol.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -8,8 +8,6 @@ Such a peer may also be a shell, a script or another program. So it is never pru
 assumed, and it *counts*, in `Barnacle.nodes` and the events, only if it has the local base name.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

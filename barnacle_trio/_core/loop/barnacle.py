@@ -20,8 +20,6 @@ If the strategy announces the node, as `gossip` does, its task belongs to the no
 Events need no task: `Listeners` puts them into memory channels, and never waits for a reader.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """Keeps the plan and the transport in step: follows connection changes, and prunes peers."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decides in which order peers are dialled. This module does no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from heapq import heapify, heappop, heappush

@@ -1,7 +1,5 @@
 """Runs the dials that the plan schedules, and detects restarts of quarantined peers."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Set

@@ -1,11 +1,8 @@
 """What a barnacle gets from a `Node`, and what it uses in its place with other transports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
-from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 import trio
@@ -19,9 +16,9 @@ from .withdrawals import Withdrawals
 
 # Returns the error for a call of ``connect`` that was cancelled after the given number of seconds,
 # or None if nothing is known about its dial.
-ExplainTimeout: TypeAlias = Callable[[float], PeerUnreachable | None]
+type ExplainTimeout = Callable[[float], PeerUnreachable | None]
 # The block of such a context manager contains one call of ``connect``.
-WatchDial: TypeAlias = Callable[[], AbstractContextManager[ExplainTimeout]]
+type WatchDial = Callable[[], AbstractContextManager[ExplainTimeout]]
 
 
 @contextmanager

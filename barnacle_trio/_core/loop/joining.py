@@ -17,8 +17,6 @@ steady load would keep them in use for ever. A new lock, singleton or change of 
 enter a queue, and can overtake those that have waited.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sized

@@ -1,7 +1,5 @@
 """Delivers a barnacle's events to its listeners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

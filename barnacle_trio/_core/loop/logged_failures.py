@@ -6,8 +6,6 @@ two causes can alternate for hours. Logging each new message would flood the log
 one that lasts would miss such causes. So changes are logged, but at a limited rate.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Validates the options of a barnacle."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Decides when the next discovery round (one run of the strategy) is due."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

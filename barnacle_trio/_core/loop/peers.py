@@ -4,12 +4,10 @@ A `PeerRecord` has three parts, one for each source of facts. Each part is chang
 methods, which only the `Plan` calls. Times are in seconds on the caller's clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from barnacle_trio._base.errors import HandshakeRefused
 from barnacle_trio._base.events import DownReason, PeerState
@@ -49,7 +47,7 @@ _REDIAL_REASONS: frozenset[DownReason] = frozenset({"lost", "silent", "left"})
 #   "pending": its record is kept, but it is not dialled
 #   "quiet": it is dialled, but neither the events, the status nor the log report it
 #   "expected": it is dialled and reported like a listed peer
-Assumption: TypeAlias = Literal["pending", "quiet", "expected"]
+type Assumption = Literal["pending", "quiet", "expected"]
 
 
 def max_backoff(poll_interval: float, absent_count: int) -> float:

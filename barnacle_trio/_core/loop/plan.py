@@ -16,8 +16,6 @@ is *dormant*: nobody misses it, but it is dialled now and then, as it may be beh
 Until the first complete result, a peer can be wanted without being listed: see `assumed_peers.py`.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Collection, Hashable, Iterator

@@ -1,7 +1,5 @@
 """Runs discovery rounds, periodically and on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

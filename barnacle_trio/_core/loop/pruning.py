@@ -1,7 +1,5 @@
 """Decides which peers to disconnect. This module does no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Handles the calls by which other nodes control a barnacle."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import trio

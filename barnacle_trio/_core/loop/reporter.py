@@ -1,7 +1,5 @@
 """Turns what a barnacle does into statistics, status and log lines. It decides nothing."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

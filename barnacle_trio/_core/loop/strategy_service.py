@@ -1,7 +1,5 @@
 """Runs the background task of a strategy, and notifies the strategy when the node leaves."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 

@@ -3,15 +3,12 @@
 A new node learns of a lock or a name from its owner, so it must still be able to find that node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 import trio
 
 # Notifies other nodes through one strategy. It takes bounded time, and logs its own errors.
-Withdraw: TypeAlias = Callable[[], Awaitable[None]]
+type Withdraw = Callable[[], Awaitable[None]]
 
 
 class Withdrawals:

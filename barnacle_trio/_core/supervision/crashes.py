@@ -1,7 +1,5 @@
 """Records the crashes of supervised children and singleton jobs, for the status and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from math import inf

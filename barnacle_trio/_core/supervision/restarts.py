@@ -14,8 +14,6 @@ Each task that is restarted has a loop of this shape::
         await trio.sleep(delay)
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from copy import copy
 from dataclasses import dataclass

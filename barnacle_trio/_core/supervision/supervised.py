@@ -5,8 +5,6 @@ But `supervise` is not given a node. So each node has a `NodeLifetime`, and each
 `ChildContext`, which the node finds through a context variable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

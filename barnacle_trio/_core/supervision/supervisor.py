@@ -11,8 +11,6 @@
             '-- slow start warning
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Splits the environment variables and argument files of ``erl`` into flags."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -9,7 +7,6 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
-from typing import TypeAlias
 
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.formatting import shorten
@@ -25,7 +22,7 @@ _MAX_FILE_BYTES = 1 << 20
 _MAX_FILE_DEPTH = 16  # The limit on nested argument files.
 
 # A list of (flag without its hyphen, arguments), in the original order.
-Flags: TypeAlias = list[tuple[str, list[str]]]
+type Flags = list[tuple[str, list[str]]]
 
 # The content of each anonymous pipe, by device and inode. A path such as /dev/fd/7 would not do as
 # the key, because it can later name another pipe.

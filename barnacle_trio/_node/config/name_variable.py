@@ -1,7 +1,5 @@
 """Reads the environment variable ``BARNACLE_NAME``."""
 
-from __future__ import annotations
-
 import socket
 
 from barnacle_trio._base.environment import (

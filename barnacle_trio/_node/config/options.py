@@ -5,8 +5,6 @@ Python node accepts the same flags. This module follows OTP's documentation of `
 ``kernel``. For undocumented cases (quotes, repeated flags), it does what OTP 25 and 28 do.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import os

@@ -1,7 +1,5 @@
 """Completes the arguments of `open_node` from the flags, the variables and the cookie file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import trio

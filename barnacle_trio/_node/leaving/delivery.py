@@ -17,8 +17,6 @@ In two cases, the peer must also have read it, which it shows by answering a pro
 A node that has read a message may still drop it, and then sends a notice; see `DropNotices`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 

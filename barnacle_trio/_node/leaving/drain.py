@@ -1,7 +1,5 @@
 """The steps by which a node leaves its cluster gracefully."""
 
-from __future__ import annotations
-
 import logging
 import math
 from itertools import islice

@@ -11,8 +11,6 @@ Each node can have one block, and the blocks may be nested. A signal reaches all
 take steps 2 and 3 together, because a call that one node serves may need another node.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import signal

@@ -1,7 +1,5 @@
 """Shares the handlers of SIGTERM and Ctrl-C among the open blocks of `Node.drain_on_signal`."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

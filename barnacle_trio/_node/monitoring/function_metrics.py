@@ -1,7 +1,5 @@
 """Collects the metrics of a node's remote functions."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import get_args

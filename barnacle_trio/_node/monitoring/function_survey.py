@@ -1,7 +1,5 @@
 """Collects the table of functions from this node and its peers."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -1,7 +1,5 @@
 """Collects a node's metrics for monitoring, and caches them for readers in other threads."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Collects the data for `Node.status`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

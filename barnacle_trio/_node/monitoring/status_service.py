@@ -4,8 +4,6 @@ A *survey* asks connected Python nodes which of our missing peers they are conne
 whether a peer is down, or is unreachable only from this node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -6,8 +6,6 @@ between two C calls that hold it, but not during one. Nor does it while the whol
 suspended, but peers are meant to notice that.
 """
 
-from __future__ import annotations
-
 import logging
 import operator
 import sys

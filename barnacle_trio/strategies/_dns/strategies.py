@@ -1,7 +1,5 @@
 """The DNS strategies: address records, SRV records, Kubernetes services and Fly.io apps."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,14 +1,12 @@
 """Reads the proxy settings for a Kubernetes API server."""
 
-from __future__ import annotations
-
 import base64
 import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_network
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from barnacle_trio._base.errors import DiscoveryError
@@ -18,7 +16,7 @@ from barnacle_trio._base.validation import parse_address
 _HOST = re.compile(r"[\w.:%-]+", re.ASCII)
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
 
-Login: TypeAlias = tuple[str, str]  # (user name, password)
+type Login = tuple[str, str]  # (user name, password)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,8 +3,6 @@
 See RFC 9110, section 9.3.6 (CONNECT), RFC 1928 (SOCKS 5) and RFC 1929 (its authentication).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -7,8 +7,6 @@ to it entirely. The fast path saves time by keeping pids and references as encod
 creating no Python object for a control message.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from barnacle_trio._beam.processes.exposed import Exposed

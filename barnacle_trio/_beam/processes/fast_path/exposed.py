@@ -5,8 +5,6 @@ built frames: the spawn reply and the result. On the fast path, one task serves 
 calls finish without a process being created.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Fast paths for sending messages, and for calls to gen_servers and their replies."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import trio

@@ -1,7 +1,5 @@
 """Fast paths for incoming signals, and for the process table and monitors that they act on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

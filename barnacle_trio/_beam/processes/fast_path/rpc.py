@@ -1,7 +1,5 @@
 """The fast path for calling a function on another node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from barnacle_trio._beam.processes.router import Processes

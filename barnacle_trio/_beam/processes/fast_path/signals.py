@@ -1,7 +1,5 @@
 """The fast path for messages from one pid to another, such as those of the job protocol."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from barnacle_trio._base.names import NodeName

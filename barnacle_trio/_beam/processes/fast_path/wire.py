@@ -5,8 +5,6 @@ The control message is a tuple whose first element is the number of the operatio
 "Distribution Protocol" and "External Term Format".
 """
 
-from __future__ import annotations
-
 from barnacle_trio.etf import encode
 
 
