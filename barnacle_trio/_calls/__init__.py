@@ -1,1 +1,13 @@
-"""Runs functions on other nodes: jobs, streams and remote functions."""
+"""Work that any node of the cluster can run: remote functions, jobs and streams.
+
+This folder decides where and when a function runs. `_execution/` runs it, and `_conversion/`
+converts its arguments and its result.
+
+=============  ================================================================================
+`remote/`      ``@remote``, `Node.run` and `Node.serve`: typed calls on top of jobs and streams
+`jobs/`        the queues: which worker gets a job, slots, overload and retries
+`streams/`     the items of a generator on another node, and their flow control
+`table/`       the counts and the problems that ``barnacle functions`` shows
+`unserved.py`  explains why a job, a call or a stream has found no worker
+=============  ================================================================================
+"""

@@ -1,6 +1,7 @@
 """Publish and subscribe, compatible with `Phoenix.PubSub`.
 
-`pubsub` has the public class. `adapter` receives from other nodes, `publisher` sends to them, and
-`notices` reports what they may have missed. `subscription` buffers the messages of a subscriber.
-`topic` converts the messages of typed topics, and `channel_events` the events of Phoenix channels.
+`pubsub.py` has the public class. `adapter.py` receives from other nodes, `publisher.py` sends to
+them, and `notices.py` reports what they may have missed; `protocol.py` has the names that they
+share. `subscription.py` buffers the messages of a subscriber. `topic.py` converts the messages of
+typed topics, and `channel_events.py` the events of Phoenix channels.
 """

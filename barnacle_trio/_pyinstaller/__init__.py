@@ -1,4 +1,7 @@
-"""The PyInstaller hook for this package. PyInstaller finds it through an entry point."""
+"""The PyInstaller hook for this package. PyInstaller finds it through an entry point.
+
+`hook-barnacle_trio.py` lists the data that a frozen program needs beside the modules.
+"""
 
 from pathlib import Path
 

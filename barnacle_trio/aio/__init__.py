@@ -16,6 +16,16 @@ work as in any other asyncio code.
 strategy or the handler of `Node.serve_process`, run on Trio unless you wrap them in `in_asyncio`.
 """
 
+# This package only adapts the Trio objects. A feature belongs in the layers below.
+#
+# entry points        `_api.py`
+# the guest run       `_trio_run.py` runs Trio on asyncio's loop; `_signals.py` keeps the exceptions
+#                     of signal handlers out of it
+# asyncio calls Trio  `_objects.py` has the proxies, which call through `_guest.py`; `_context.py`
+#                     enters a block, and `_calls.py` waits for a call
+# Trio calls asyncio  `_functions.py` has `in_asyncio`, `_scopes.py` cancels asyncio code, and
+#                     `_remote.py` reads the arguments of `Node.run_many`
+
 from barnacle_trio._base import exports as _exports
 from ._api import open_barnacle, open_client_node, open_node, open_pubsub, run
 from ._functions import in_asyncio

@@ -8,6 +8,15 @@
     order = cluster.run(discount, order, percent=5)
 """
 
+# Start with `_client.py`, the public class. Its node runs in a background thread.
+#
+# the thread         `_loop.py` runs Trio, and `_session.py` opens the node; `_hosts.py` detects the
+#                    programs in which the thread cannot run
+# the caller's side  `_call.py` (`run`), `_feeder.py` (`run_many`), `_stream.py` (`stream`);
+#                    `_operation.py` runs one operation in the loop
+# no connected node  `_reachability.py` limits the wait, and explains it
+# `current_client`   `_current.py`
+
 # A child that is forked while another thread imports a module can never import that module itself.
 # So load this now, and not at the first conversion of a value.
 from barnacle_trio._base import exports as _exports

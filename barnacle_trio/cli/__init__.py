@@ -1,5 +1,19 @@
 """The `barnacle` command and its subcommands. Requires the ``cli`` extra."""
 
+# This file registers the commands, and runs one.
+#
+# run, names, discover, epmd  `_run.py`
+# status, watch, page         `_status.py`
+# ping, doctor                `_doctor.py` collects the data, and `_findings.py` judges it
+# call, functions             `_call.py` with `_json.py`, and `_functions.py`; both connect through
+#                             `_cluster.py`
+# serve                       `_serve.py` has the options, and `_worker_settings.py` completes them.
+#                             `_modules.py` imports the user's modules, with `_django.py`.
+#                             `_lifespan.py` runs `_worker.py`, `_worker_log.py` prints its log, and
+#                             `_shutdown.py` limits the time to exit
+# demo                        `_demo.py`
+# all commands                `_options.py`, `_console.py` (output and exit codes), `_completion.py`
+
 import logging
 import os
 import sys

@@ -1,5 +1,11 @@
 """The Erlang port mapper (epmd): a client, registrations, and a server."""
 
+# for a node  `_mapper.py` is the interface; `_lookups.py` shares the lookups at one host
+# the client  `_client.py`
+# the server  `_server.py`; `_embedded.py` runs it inside a program, and `__main__.py` as a process;
+#             `_recovery.py` decides how long a new one expects its predecessor's nodes
+# both sides  `_wire.py` has the wire format
+
 import typing
 
 from barnacle_trio._base import exports as _exports

@@ -4,6 +4,9 @@ They need neither a network nor Erlang, and work with any Trio clock. The in-mem
 event recorder also work on asyncio.
 """
 
+# `_memory.py` has the in-memory nodes and the event recorder, and `_client.py` the in-memory
+# client. `_fakes.py` has the fake strategies and transports, and the checks for custom ones.
+
 from barnacle_trio._base import exports as _exports
 from ._client import open_client
 from ._fakes import HANG, FakePeer, FakeTransport, ScriptedStrategy, check_strategy, check_transport

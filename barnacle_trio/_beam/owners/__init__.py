@@ -1,5 +1,19 @@
 """Cluster-wide locks, process names and singletons, compatible with OTP's ``global`` module.
 
+Start with `cluster.py`, which wires the parts of one node together.
+
+=============  ====================================================================================
+locks          `locks.py` acquires and grants them, by the algorithm in `lock_protocol.py`;
+               `lock_slots.py` limits how many a node requests
+names          `names.py` has the interface, and serves guests; `member_names.py` serves members,
+               from the table in `name_table.py`
+members        `member.py` runs the merges that `merging.py` decides, with `messages.py`;
+               `partitions.py` dials missing members, and prevents overlapping partitions
+singletons     `singletons.py` runs them; `candidates.py` and `singleton_crashes.py` report on them
+after a pause  `missing_peers.py` makes the node wait for its peers before it owns anything
+on asyncio     `asyncio_cleanup.py` cancels an owner without interrupting its cleanup
+=============  ====================================================================================
+
 Terms used in this package:
 
 - A *member* keeps a full copy of the table of global names. Visible BEAM nodes are members, and so

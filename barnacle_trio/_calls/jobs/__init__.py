@@ -15,9 +15,21 @@ submitter  `dispatcher.py`  `submitter.py`
 worker     `scheduler.py`   `worker.py`
 =========  ===============  ==============
 
-`routing.py` decides which workers may get a call, and `avoidance.py` finds those that keep failing.
-Jobs reach a worker through `sessions.py` or `plain_calls.py`, and run in `turns.py`.
-`slot_gate.py` holds back the slots of a function whose calls may not be safe to overlap.
+==================  ================================================================================
+waiting jobs        `backlog.py` and `pending.py` at the submitter, `queue_items.py` at the worker;
+                    `fair_queue.py` orders both sides, also under overload
+choosing a worker   `roster.py` lists them, `routing.py` decides which may get a job, and
+                    `avoidance.py` finds those that keep failing
+running a job       it arrives through `sessions.py` or `plain_calls.py`, runs in `turns.py`, and
+                    ends as the `Job` of `job.py`
+how many at a time  `grant_size.py`, `turn_size.py` and `pipeline.py`, with `averages.py`;
+                    `slot_gate.py` holds back the slots of a function whose calls may not be safe to
+                    overlap
+`Node.run_jobs`     `bulk.py`
+busy workers        `backpressure.py` passes their load on through a function that calls them
+both processes      `protocol.py` has the messages, `endpoint.py` sends and receives them, and
+                    `timers.py` has the timers
+==================  ================================================================================
 
 A job's *nesting level* says whether another job waits for it, and whether that one holds a lock.
 Workers use it to prevent deadlocks; see `Level` in `protocol.py`, and `slots.py`.

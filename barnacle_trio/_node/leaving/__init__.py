@@ -1,1 +1,8 @@
-"""The steps by which a node leaves its cluster."""
+"""The steps by which a node leaves its cluster.
+
+=================  ==============================================================================
+`drain.py`         the steps of a drain, in their order; start here
+`delivery.py`      waits for the program's last messages to arrive before the connections close
+`signal_block.py`  `Node.drain_on_signal`; its blocks share the handlers of `signal_listeners.py`
+=================  ==============================================================================
+"""

@@ -1,1 +1,11 @@
-"""Collects a node's status and metrics."""
+"""Collects what a running node reports about itself.
+
+`_status/` has the data classes and the rendering, and `metrics/` the exporters.
+
+====================  ====================================================================
+the status            `status.py` collects it; `status_service.py` exchanges it with peers
+the metrics           `metrics.py`, `function_metrics.py`
+the function table    `function_survey.py` collects it from the peers
+a blocked event loop  `watchdog.py` keeps the peers connected, and logs the blocking code
+====================  ====================================================================
+"""

@@ -5,6 +5,12 @@ extends a class of the general implementation in the parent package (the "slow p
 base class first. An overriding method either has the same result as the base method, or delegates
 to it entirely. The fast path saves time by keeping pids and references as encoded bytes, and by
 creating no Python object for a control message.
+
+================  ===============================================================================
+incoming signals  `routing.py`; `exposed.py` serves calls
+outgoing signals  `messaging.py`, `signals.py` and `rpc.py`, which assemble their frames from the
+                  bytes in `wire.py`
+================  ===============================================================================
 """
 
 from typing import NamedTuple
