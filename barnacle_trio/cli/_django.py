@@ -104,7 +104,6 @@ def _borrow_caches() -> Iterator[None]:
     Django stores them in a context variable. So each call would create its own, or share those of
     the import with other threads. They outlive threads, because a Redis backend cannot be closed.
     """
-    import asgiref
     from django.core.cache import caches
 
     try:
@@ -112,9 +111,7 @@ def _borrow_caches() -> Iterator[None]:
     except IndexError:
         backends = {}
 
-    # With asgiref 3.8, a call would also replace the backends of the other calls.
-    can_replace = _has_settings() and not asgiref.__version__.startswith("3.8.")
-    for alias in caches if can_replace else ():
+    for alias in caches if _has_settings() else ():
         with suppress(Exception):  # Only a function that uses a misconfigured cache should fail.
             if alias not in backends:
                 backends[alias] = caches.create_connection(alias)

@@ -114,13 +114,11 @@ async def test_bursts_hold_no_more_connections_than_threads(server, caller, tmp_
 
 
 INHERITED_CACHE = """
-import contextvars, sys
-import asgiref
+import contextvars
 from django.conf import settings
 from django.core.cache import cache, caches
 from barnacle_trio.cli._django import fresh_connections
 
-asgiref.__version__ = sys.argv[1]
 settings.configure()
 cache.key_prefix = "shop"
 at_import = caches["default"]
@@ -133,13 +131,10 @@ contextvars.copy_context().run(call)
 """
 
 
-@pytest.mark.parametrize(("version", "is_shared"), [("3.8.1", True), ("3.11.0", False)])
-async def test_cache_of_the_import_with_a_fake_asgiref_version(version, is_shared):
+async def test_call_gets_its_own_cache_with_the_prefix_of_the_import():
     require_modules("django")
-    result = await trio.run_process(
-        [sys.executable, "-c", INHERITED_CACHE, version], capture_stdout=True
-    )
-    assert result.stdout.decode().split() == ["shop", str(is_shared)]
+    result = await trio.run_process([sys.executable, "-c", INHERITED_CACHE], capture_stdout=True)
+    assert result.stdout.decode().split() == ["shop", "False"]
 
 
 TENANTS = """
@@ -372,7 +367,7 @@ async def test_missing_settings():
     assert "cannot set Django up, as DJANGO_SETTINGS_MODULE requests" in result.err
 
 
-async def test_other_workers_get_advice(server, tmp_path):
+async def test_process_without_django_reports_djangos_own_error(server, tmp_path):
     script = tmp_path / "worker.py"
     script.write_text(f"""
 import django
@@ -392,4 +387,4 @@ if __name__ == "__main__":
     variables = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "CONN_MAX_AGE": "0"}
     async with run_program(sys.executable, script, PYTHONPATH=str(ROOT), **variables) as program:
         result = await program.end(None)
-    assert result.out.count("Django is not set up in this worker process") == 1, result
+    assert "AppRegistryNotReady: Apps aren't loaded yet." in result.out, result

@@ -12,7 +12,6 @@ module             relies on                                       tests
 asyncio_advice     error messages and module names of asyncio,     aio/test_missing_wrapper.py
                    Trio, AnyIO and aiohttp
 asyncio_runner     the form of `asyncio.Runner`'s SIGINT handler   aio/test_aio.py
-django_advice      the module of Django's ``AppRegistryNotReady``  cli/test_serve_django.py
 frames             the frames of `trio.from_thread`, of futures    execution/test_threads.py,
                    and of asyncio's loop                           aio/test_aio.py
 interrupts         the frame in which Trio raises Ctrl-C           node/test_interrupt.py
