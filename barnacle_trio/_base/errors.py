@@ -9,6 +9,7 @@ from .formatting import hide_url_secrets, join_first, one_line
 from .names import NodeName
 
 _UNSET = object()
+_ADVICE_PREFIX = "barnacle-trio: "  # It tells our note from the notes of the program.
 
 
 class BarnacleError(Exception):
@@ -320,9 +321,36 @@ def copy_exception(error: Exception) -> Exception:
     return copy
 
 
+def add_advice(error: BaseException, advice: str) -> None:
+    """Add advice to a user's exception as a note, unless it has some already.
+
+    The first advice wins, because it was given closest to where the exception was raised.
+    """
+    if _advice_of(error) is None:
+        with suppress(AttributeError, TypeError):  # It is frozen, or its notes are not a list.
+            error.add_note(_ADVICE_PREFIX + advice)
+
+
+def _advice_of(error: BaseException) -> str | None:
+    notes = vars(error).get("__notes__")
+    for note in notes if isinstance(notes, list) else ():
+        if isinstance(note, str) and note.startswith(_ADVICE_PREFIX):
+            return note.removeprefix(_ADVICE_PREFIX)
+    return None
+
+
+def message_with_advice(error: BaseException) -> str:
+    """Return ``str(error)``, followed by the note of `add_advice` if it has one.
+
+    This is for readers who get only a text, such as a remote caller or a log line.
+    """
+    advice = _advice_of(error)
+    return str(error) if advice is None else f"{error} ({advice})".lstrip()
+
+
 def message_of(error: BaseException) -> str:
     """Return an exception's message without the secrets of URLs, or a substitute if it is empty."""
-    return hide_url_secrets(str(error)) or substitute_message(error)
+    return hide_url_secrets(message_with_advice(error)) or substitute_message(error)
 
 
 def message_for_peers(error: BaseException) -> str:

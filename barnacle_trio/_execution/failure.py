@@ -6,7 +6,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from barnacle_trio._base.errors import ProcessExit, RemoteError, printable
+from barnacle_trio._base.errors import ProcessExit, RemoteError, message_with_advice, printable
 from barnacle_trio._base.formatting import cut_middle
 from barnacle_trio._base.user_code import Contained
 from barnacle_trio.etf import Atom, Limits
@@ -77,7 +77,7 @@ class Failure:
     Attributes:
       type_name: the name of the exception's class, with its module unless it is a builtin.
         It is empty if the failure only explains an Erlang reason, such as ``undef``.
-      message: the result of ``str(exception)``, shortened in the middle if it is long.
+      message: the result of `message_with_advice`, shortened in the middle if it is long.
       frames: the traceback, outermost frame first.
       cause: the exception's cause or context.
       members: the members of an exception group.
@@ -350,7 +350,7 @@ def _type_name(cls: type) -> str:
 
 def _message(error: BaseException) -> str:
     try:
-        return str(error)
+        return message_with_advice(error)
     except BaseException:  # noqa: ASYNC103 - a user's __str__ can raise anything
         return "<exception str() failed>"  # noqa: ASYNC104 - see above
 

@@ -103,7 +103,7 @@ async def test_failure_at_the_start(loop):
 
 async def test_asyncio_lifespan_on_trio_gets_advice():
     result = await barnacle("serve", *flags("for_asyncio"))
-    assert "--loop asyncio" in result.err.splitlines()[-1]
+    assert "--loop asyncio" in result.err
 
 
 @on_both_loops

@@ -3,6 +3,8 @@
 import sys
 from traceback import walk_tb
 
+from barnacle_trio._base.errors import add_advice
+
 _DIAGNOSIS = "this function ran on Trio, but it needs asyncio"
 _USE_WRAPPER = "pass aio.in_asyncio(function) instead of the function"
 _USE_ASYNCIO = "start the worker with `barnacle serve --loop asyncio`, or with aio.open_node()"
@@ -31,10 +33,10 @@ def is_in_asyncio_loop() -> bool:
 
 
 def add_asyncio_advice(error: BaseException, *, in_worker: bool = False) -> None:
-    """Put advice in front of an error's message, if asyncio code raised it in a Trio task.
+    """Add a note with advice to an error, if asyncio code raised it in a Trio task.
 
     In a program without an asyncio loop, there is advice only ``in_worker``: for a remote function
-    or a lifespan. A note would not do, because remote callers get only the type and the message.
+    or a lifespan.
     """
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
@@ -43,14 +45,14 @@ def add_asyncio_advice(error: BaseException, *, in_worker: bool = False) -> None
         return
     elif is_in_asyncio_loop():
         if _needed_asyncio(error, _MESSAGES):
-            error.args = (f"{_DIAGNOSIS}: {_USE_WRAPPER} ({error})",)
+            add_advice(error, f"{_DIAGNOSIS}: {_USE_WRAPPER}")
     elif in_worker and _needed_asyncio(error, (*_MESSAGES, _NO_LOOP_MESSAGE)):
-        error.args = (f"{_DIAGNOSIS}: {_USE_ASYNCIO} ({error})",)
+        add_advice(error, f"{_DIAGNOSIS}: {_USE_ASYNCIO}")
 
 
 def _needed_asyncio(error: BaseException, messages: tuple[str, ...]) -> bool:
     message = error.args[0] if error.args else ""
-    if not isinstance(message, str) or message.startswith(_DIAGNOSIS):
+    if not isinstance(message, str):
         return False
 
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)]

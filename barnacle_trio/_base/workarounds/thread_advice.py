@@ -3,6 +3,7 @@
 import threading
 
 from barnacle_trio._base.callables import function_name
+from barnacle_trio._base.errors import add_advice
 
 # How Trio, sniffio and AnyIO report that this thread has no event loop.
 _NO_LOOP_MESSAGES = (
@@ -36,6 +37,21 @@ def _is_from_asyncio(error: BaseException) -> bool:
     return str(error).startswith(_NO_ASYNCIO_LOOP_MESSAGE)
 
 
+def add_no_loop_advice(error: BaseException, function: object, *, has_asyncio: bool) -> None:
+    """Add a note with advice to an error, if ``function`` used the event loop from its thread."""
+    if not is_no_loop_error(error, has_asyncio=has_asyncio):
+        return
+
+    alternative = "or use trio.from_thread; to call remote functions, use blocking.current_client()"
+    if _is_from_asyncio(error):
+        alternative = "and wrap it in aio.in_asyncio"
+    add_advice(
+        error,
+        f"{function_name(function)} runs in a thread because it is not async, but it used the "
+        f"event loop: define it with `async def`, {alternative}",
+    )
+
+
 def needs_async_def(function: object, error: BaseException) -> RuntimeError:
     """Return the error for a function that used the event loop from its thread."""
     alternative = "or use trio.from_thread; to call remote functions, use blocking.current_client()"
@@ -50,11 +66,8 @@ def needs_async_def(function: object, error: BaseException) -> RuntimeError:
 
 
 def add_thread_advice(error: BaseException) -> None:
-    """Extend an error's message, if it suggests that a plain function used a node wrongly.
-
-    A note would not do, because remote callers get only the type and the message.
-    """
+    """Add a note with advice to an error, if a plain function seems to have used a node wrongly."""
     match error.args:
         case [str(message)] if isinstance(error, (TypeError, AttributeError, RuntimeError)):
-            if _THREAD_ADVICE not in message and any(text in message for text in _AWAIT_MISTAKES):
-                error.args = (f"{message} ({_THREAD_ADVICE})",)
+            if any(text in message for text in _AWAIT_MISTAKES):
+                add_advice(error, _THREAD_ADVICE)

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from barnacle_trio._base.callables import function_name, is_async
+from barnacle_trio._base.errors import add_advice
 from barnacle_trio._base.workarounds.thread_advice import is_no_loop_error
 from barnacle_trio._calls.jobs.slot_gate import SlotGate
 from .invocation import Around
@@ -92,10 +93,11 @@ def _call(
         result = wrapper(*args, **kwargs)
     except Exception as error:
         if is_no_loop_error(error, has_asyncio=True):
-            raise RuntimeError(
+            add_advice(
+                error,
                 f"a decorator's wrapper around {function_name(wrapper)} runs in a thread because "
-                f"it is not async, but it used the event loop ({error}): define it with `async def`"
-            ) from error
+                "it is not async, but it used the event loop: define it with `async def`",
+            )
         raise
 
     if inspect.isawaitable(result) or isinstance(result, AsyncIterable):
