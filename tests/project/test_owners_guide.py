@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, DiscoveryError, GlobalName, ProcessDown, aio, open_barnacle
-from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_memory_nodes
 from tests.lab.network import open_lan
 from tests.support.beam import unique
@@ -213,7 +212,7 @@ async def test_workers_on_two_hosts_take_turns_or_warn(tmp_path, has_strategy):
 async def test_first_lock_warns_unless_another_host_is_connected(caplog, peer, warnings):
     async with open_memory_nodes("worker@one", peer) as (worker, _):
         await worker.connect(peer)
-        runtime_of(worker).cluster.locks.warn_if_local = True  # as `barnacle serve` does
+        worker._warn_if_locks_are_local()  # as `barnacle serve` does
         for _ in range(2):
             async with worker.lock("invoices"):
                 pass
