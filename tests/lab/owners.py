@@ -129,7 +129,8 @@ class Schedule:
         if how == "SIGKILL":
             del self.nodes[name]
             # Its tasks take a moment to stop, and must not make connections meanwhile.
-            node._runtime.dialler.refuse()
+            node._runtime.phase.is_draining = True
+            node._runtime.dialler.cancel_dials()
             node._runtime.handshake_server.refuse()
 
             for pair, wires in self.network._wires.items():

@@ -90,7 +90,7 @@ async def test_replacement_discovers_the_draining_owner(make_strategy, network, 
             nursery.start_soon(caller.rpc, old.name, "work", "slow")
             await started.wait()
             nursery.start_soon(barnacle.drain, 1000)
-            await until(lambda: old._runtime.has_started_drain)
+            await until(lambda: old._runtime.phase.is_draining)
 
             async with open_barnacle(make_strategy(expire_after=1000), new) as replacement:
                 await replacement.wait_for_nodes(1)

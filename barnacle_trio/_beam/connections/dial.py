@@ -153,6 +153,7 @@ class Dialler:
     ) -> None:
         self._manager = manager
         self._peers = manager.peers
+        self._phase = manager.phase
         self._network = network
         self._check_dial = check_dial
         self._connect_timeout = manager.settings.connect_timeout
@@ -164,8 +165,7 @@ class Dialler:
         self.results: Counter[DialResult] = Counter()
 
         self._dials: dict[NodeName, _PendingDial] = {}
-        self._refusing = False
-        self._may_report_refusal: trio.Event | None = None
+        self._delays_refusals = False
         # Counts, per address, the digests that we sent without getting a valid digest back.
         self._unanswered_digests = KeyedRateLimiter(
             UNANSWERED_DIGEST_BURST, UNANSWERED_DIGEST_INTERVAL, trio.current_time
@@ -188,9 +188,9 @@ class Dialler:
             await self._check_dial(name)
 
         while name not in self._peers:
-            if self._refusing or self._nursery.cancel_scope.cancel_called:
-                if self._may_report_refusal is not None:
-                    await self._may_report_refusal.wait()
+            if self._phase.is_draining or self._nursery.cancel_scope.cancel_called:
+                if self._delays_refusals:
+                    await self._phase.wait_closed()
                 raise _shutdown_error(name)
 
             dial = self._dials.get(name) or self._start_dial(name)
@@ -214,15 +214,14 @@ class Dialler:
             dial.cancel_scope.cancel("the peer is being disconnected")
             await dial.done.wait()
 
-    def refuse(self) -> None:
-        """Cancel the connection attempts in progress, and refuse to start new ones."""
-        self._refusing = True
+    def cancel_dials(self) -> None:
+        """Cancel the connection attempts in progress. A draining node starts no new ones."""
         for dial in self._dials.values():
             dial.cancel_scope.cancel("the node is leaving")
 
-    def delay_refusals(self, until: trio.Event) -> None:
-        """Make `connect` wait for an event before it raises the error that `refuse` causes."""
-        self._may_report_refusal = until
+    def delay_refusals(self) -> None:
+        """Make `connect` raise the error of a draining node only once that node is closed."""
+        self._delays_refusals = True
 
     def is_handshaking(self, name: NodeName) -> bool:
         """Return whether we are dialling the peer and have already sent it our name."""
@@ -316,7 +315,7 @@ class Dialler:
             if name in self._peers:
                 dial.connected = True
                 return None
-            if self._refusing:
+            if self._phase.is_draining:
                 raise _shutdown_error(name)
 
             with trio.CancelScope(deadline=dial.deadline) as dial.cancel_scope:

@@ -14,6 +14,7 @@ import trio
 from barnacle_trio._base.anonymous_names import is_client_name
 from barnacle_trio._base.containers import BoundedDict
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.values import SettableValue
 from barnacle_trio._beam.protocol.control import Identifiers
 from barnacle_trio._beam.protocol.frames import (
@@ -109,6 +110,11 @@ class PeerTable:
 
     def __contains__(self, name: object) -> bool:
         return name in self._connections
+
+    def is_draining(self, name: NodeName) -> bool:
+        """Return whether a connected peer has announced that it is draining."""
+        connection = self.get(name)
+        return connection is not None and connection.peer_is_draining
 
     def remote(self) -> list[Connection]:
         """Return the connections to peers outside this event loop. Only those can fail."""
@@ -245,6 +251,7 @@ class ConnectionManager:
       identifiers: the allocator for this node's pids and references.
       settings: the settings of this node.
       nursery: runs the tasks of the connections.
+      phase: the life cycle of this node.
       get_receiver: returns the handler for incoming data. It is called once per connection.
       after_peer_change: is called for every change of ``peers``, after all its subscribers.
       after_check: is called after every periodic check of the connections, with the current time
@@ -258,6 +265,7 @@ class ConnectionManager:
         identifiers: Identifiers,
         settings: Settings,
         nursery: trio.Nursery,
+        phase: Phase,
         *,
         get_receiver: Callable[[], Receiver],
         after_peer_change: Callable[[PeerChange], None],
@@ -268,10 +276,10 @@ class ConnectionManager:
         self.identity = Identity(name, int(flags), identifiers.creation)
         self.settings = settings
         self.nursery = nursery
+        self.phase = phase
         self.kernel = NetKernel(identifiers, self._handle_incoming_probe)
         self.peers = PeerTable(after_change=after_peer_change)
         self.challenges = ChallengeRegistry(trio.current_time)
-        self.closed = False  # whether new connections are refused
         # When each peer last turned out to have closed its socket before the program sent to it.
         self.late_sends = BoundedDict[NodeName, float](MAX_REMEMBERED_PEERS)
 
@@ -294,7 +302,6 @@ class ConnectionManager:
         self._newly_accepted: list[Connection] = []  # since the last periodic check
         self._check_due_at = math.inf
         self._last_check_lag = 0.0
-        self._is_draining = False
         self.has_crashed = False  # If so, the goodbye makes peers report this node as lost.
 
     def add_connection(
@@ -309,9 +316,9 @@ class ConnectionManager:
 
         ``may_be_simultaneous`` says that the two nodes may have dialled each other at the same
         time. Returns None if they did and the connection that we dialled is kept instead, or if
-        this node is closed.
+        this node has left the cluster.
         """
-        if self.closed:
+        if self.phase.has_left:
             return None
 
         peer = handshake.peer
@@ -341,7 +348,7 @@ class ConnectionManager:
             connection.detector.answers_probes = True
 
         self.peers.add(connection)
-        if self._is_draining:
+        if self.phase.is_draining:
             self._send_drain_notice(connection)
         if dialled:
             self._probe(connection)
@@ -378,7 +385,6 @@ class ConnectionManager:
 
     def announce_drain(self) -> None:
         """Notify the peers that this node will leave by itself, so that they do not prune it."""
-        self._is_draining = True
         for connection in self.peers:
             self._send_drain_notice(connection)
 
@@ -429,7 +435,7 @@ class ConnectionManager:
 
         seems_down = connection.health.is_slow and connection.silence_s > PROBE_AFTER
         has_unsent = flushing.cancelled_caught and connection.writer.waiting_bytes
-        if self._is_draining and has_unsent and not seems_down:
+        if self.phase.is_draining and has_unsent and not seems_down:
             logger.warning(
                 "[%s] this node is closing with %d bytes unsent, so the peer may miss results: "
                 "end streams and stop sending sooner, or allow a longer grace period",

@@ -50,7 +50,7 @@ class ClusterServices:
         self.functions: Functions = {("global", "resolve_it"): resolver.resolve}
 
         self._lock_server = LockServer(context.processes)
-        self.work = ExclusiveWork()
+        self.work = ExclusiveWork(context.processes.phase)
         self.locks = Locks(context, self._lock_server, self.work)
         context.processes.serve(GLOBAL_NAME_SERVER, self._receive, handles_calls=True)
 

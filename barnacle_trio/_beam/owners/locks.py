@@ -18,6 +18,7 @@ from barnacle_trio._base.errors import ConfigurationError, PeerUnreachable, Proc
 from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.task_context import held_locks, is_serving_peer
 from barnacle_trio._base.user_code import calling_task, is_cancelled_asyncio_task
 from barnacle_trio._beam.connections.connection import Connection
@@ -100,11 +101,12 @@ class ExclusiveWork:
     They must stop before the node leaves the cluster, because other nodes then take over.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, phase: Phase) -> None:
         # True once the node is leaving. New work is then cancelled immediately.
         self.stopped = False
         self.was_used = False
-        self.node_closed = trio.Event()
+        self.node_closed = phase.closed
+        self._phase = phase
         self._task_by_scope: dict[trio.CancelScope, object] = {}
         self._scope_counts: Counter[object] = Counter()  # for each task that has a scope
         self._work_finished = trio.Event()
@@ -182,7 +184,7 @@ class ExclusiveWork:
         """
         drain_waits_for_us = is_serving_peer.get() or self.is_run_by(calling_task())
         if not drain_waits_for_us:
-            await self.node_closed.wait()
+            await self._phase.wait_closed()
         raise trio.ClosedResourceError(message)
 
 

@@ -163,7 +163,7 @@ class GenServer:
             raise failure.as_exception()
 
         failure.take_exception()
-        return None if self.messaging.left else delay
+        return None if self.messaging.phase.is_closed else delay
 
     def _report_start(self, pid: Pid, task_status: trio.TaskStatus[Pid]) -> None:
         if not self._has_started:
@@ -173,7 +173,7 @@ class GenServer:
     def _log_exit(self, failure: Failure, run: _ProcessRun, *, gives_up: bool) -> None:
         if gives_up:
             consequence = "its restart policy allows no more restarts"
-        elif self.messaging.left:
+        elif self.messaging.phase.is_closed:
             consequence = "its node was closed"
         else:
             consequence = "it restarts"

@@ -55,11 +55,7 @@ class Messaging:
         self._limits = processes.signals.limits
         self._sent = 0
         self.work = processes.work
-
-    @property
-    def left(self) -> bool:
-        """Whether the node was closed."""
-        return self._processes.left
+        self.phase = processes.phase
 
     # -- processes --------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.home_thread import HomeThread
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._beam.connections.drops import FULL, TOO_LARGE
 from barnacle_trio._beam.protocol import control
@@ -51,14 +52,15 @@ class Processes:
         self,
         identifiers: Identifiers,
         signals: Signals,
+        phase: Phase,
         work: ActiveCalls,
         find_global_name: FindGlobalName,
     ) -> None:
         self.identifiers = identifiers
         self.signals = signals
+        self.phase = phase
         self.work = work
         self.thread = HomeThread()
-        self.left = False  # Whether the node was closed.
         self.jobs: dict[tuple[str, JobState], int] = defaultdict(int)  # For the node's status.
         # The outgoing calls, keyed by encoded reference. A call uses the same reference as the
         # alias for its reply and as the reference of its monitor.
@@ -99,7 +101,7 @@ class Processes:
         pid = self.identifiers.make_pid()
         inbox = Inbox(pid, name=name, trap_exits=trap_exits, max_length=max_length)
         self.add(inbox)
-        if self.left:
+        if self.phase.is_closed:
             inbox.leave()
         return inbox
 
@@ -128,8 +130,7 @@ class Processes:
         self.signals.dispatch_local()
 
     def leave(self) -> None:
-        """Mark the node as closed, so that no current or future process waits for messages."""
-        self.left = True
+        """Wake the processes of a closed node, so that none waits for messages."""
         for entry in self.table.by_pid.values():
             entry.inbox.leave()
 

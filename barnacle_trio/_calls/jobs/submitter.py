@@ -289,7 +289,7 @@ class Submitter:
             self._endpoint.close(NORMAL)
 
     async def _handle_messages(self) -> None:
-        while not self._processes.left:
+        while not self._processes.phase.is_closed:
             try:
                 await self._endpoint.run(self.step)
             except NodeLeft:

@@ -126,7 +126,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
     exit_log = RateLimitedLogger(logger)
 
     with executors.thread_for(printable(options.name), options.slots) as thread:
-        while not processes.left:
+        while not processes.phase.is_closed:
             worker = JobWorker(options, processes, executors, nursery, thread)
             if options.observer is not None:
                 options.observer.worker_started(worker)

@@ -83,7 +83,7 @@ class CallRoute:
     def start_redialling(self, node: NodeName) -> None:
         """Start a task that reconnects to ``node`` while calls are waiting for that node."""
         host = self._caller.host
-        if not self._is_redialling and not host.processes.left:
+        if not self._is_redialling and not host.processes.phase.is_closed:
             self._is_redialling = True
             host.nursery.start_soon(self._redial, node, name=f"redial {node}")
 

@@ -5,7 +5,7 @@ But `supervise` is not given a node. So each node has a `NodeLifetime`, and each
 `ChildContext`, which the node finds through a context variable.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
@@ -14,6 +14,7 @@ from weakref import WeakSet
 import trio
 
 from barnacle_trio._base.errors import leaf_exceptions
+from barnacle_trio._base.phase import Phase
 from .restarts import MAX_RESTART_DELAY
 
 DRAINED_TIMEOUT = 10.0  # seconds that children have to end after a drain has interrupted a sibling
@@ -29,16 +30,10 @@ _open_nodes: trio.lowlevel.RunVar[tuple[NodeLifetime, ...]] = trio.lowlevel.RunV
 
 
 class NodeLifetime:
-    """Tells supervisors when a node leaves. Create it in the task that opens the node.
+    """Tells supervisors when a node leaves. Create it in the task that opens the node."""
 
-    Args:
-      is_draining: returns whether a drain has begun. That stays true after the drain.
-      closed: set at the end of a drain, or when the node's block exits.
-    """
-
-    def __init__(self, is_draining: Callable[[], bool], closed: trio.Event) -> None:
-        self.is_draining = is_draining
-        self.closed = closed
+    def __init__(self, phase: Phase) -> None:
+        self.phase = phase
         self.openers = _enclosing_children.get()
         self.is_stopped_by_signal = False  # Its block of `Node.drain_on_signal` got a signal.
         self._has_block_finished = False
@@ -46,7 +41,7 @@ class NodeLifetime:
     @property
     def is_leaving(self) -> bool:
         """Whether the node ends on purpose. After a crash, the program may open another one."""
-        return self.is_draining() or self._has_block_finished
+        return self.phase.is_draining or self._has_block_finished
 
     @contextmanager
     def as_open(self) -> Iterator[None]:
@@ -106,10 +101,10 @@ class ChildContext:
             # left, the way in which it has ended is evidence enough.
             if self._ended_as_after_drain:
                 known_nodes = (*self._nodes_at_start, *open_nodes)
-                lost += (node for node in known_nodes if node.is_draining())
+                lost += (node for node in known_nodes if node.phase.is_draining)
         else:
             # The program goes on. It may replace a node that it has closed without a drain.
-            lost = [node for node in self.used_nodes if node.is_draining()]
+            lost = [node for node in self.used_nodes if node.phase.is_draining]
         return not all(map(self._may_get_replacement, lost))
 
     def _may_get_replacement(self, node: NodeLifetime) -> bool:
@@ -176,7 +171,7 @@ class DrainWatch:
             if self._has_signalled_child:  # The program must exit, even if another node stays open.
                 await _wait_for_drains()
                 return
-            are_all_closed = all(node.closed.is_set() for node in _open_nodes.get())
+            are_all_closed = all(node.phase.is_closed for node in _open_nodes.get())
             keeps_ending = trio.current_time() - self._last_end_at <= MAX_RESTART_DELAY
             if are_all_closed and (self._has_lost_child or (keeps_ending and _draining_nodes())):
                 return
@@ -185,9 +180,9 @@ class DrainWatch:
 async def _wait_for_drains() -> None:
     await trio.lowlevel.checkpoint()
     for node in _draining_nodes():
-        await node.closed.wait()
+        await node.phase.wait_closed()
 
 
 def _draining_nodes() -> list[NodeLifetime]:
     """Return the open nodes that are draining or have drained."""
-    return [node for node in _open_nodes.get() if node.is_draining()]
+    return [node for node in _open_nodes.get() if node.phase.is_draining]

@@ -47,7 +47,6 @@ class Delivery:
 
     def __init__(self, manager: ConnectionManager) -> None:
         self._manager = manager
-        self._has_started = False
         self._is_drain = False
         self._connections: list[Connection] = []
         self._just_lost: set[NodeName] = set()
@@ -61,9 +60,9 @@ class Delivery:
         messages of a connection that ended earlier do not count: that loss must not fail a service
         that stops a week later, or that drains just after its peer, as when a whole cluster stops.
         """
-        if self._has_started:
+        if self._manager.phase.is_delivering:
             return
-        self._has_started = True
+        self._manager.phase.is_delivering = True
         self._is_drain = is_drain
 
         if not is_drain:

@@ -8,6 +8,7 @@ from typing import Protocol
 import trio
 
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_drain_return
 from barnacle_trio._beam.connections.accept import HandshakeServer
 from barnacle_trio._beam.connections.connection import Connection
@@ -37,6 +38,7 @@ class Drainable(Protocol):
     """The parts of `Runtime` that a drain uses."""
 
     name: NodeName
+    phase: Phase
     network: Network
     manager: ConnectionManager
     peers: PeerTable
@@ -71,7 +73,6 @@ class Drain:
         self._cleanup_scope = trio.CancelScope()
         self._refuse_calls_at = math.inf
         self._callers = 0
-        self.has_started_delivery = False  # Later messages may be lost without an error.
         self._done = trio.Event()
 
     async def wait(self, grace: float) -> None:
@@ -108,7 +109,7 @@ class Drain:
         node = self._node
         node.manager.announce_drain()
         self._calls.start_drain()
-        node.dialler.refuse()
+        node.dialler.cancel_dials()
         if node.cluster.may_own():
             node.network.mark_draining()  # A new node must still be able to learn who owns what.
         else:
@@ -145,7 +146,7 @@ class Drain:
         finally:
             self._done.set()
 
-        node.manager.closed = True
+        node.phase.has_left = True
         if node.signal_block is not None:  # The program cancels its other tasks after the block.
             await node.signal_block.wait_for_end(self._cleanup_scope)
         closes_at = trio.current_time() + DRAIN_CANCEL_DELAY
@@ -163,9 +164,8 @@ class Drain:
 
     async def _start_delivery(self) -> None:
         """Give the cleanup of a signal block a moment to send, and then end the last messages."""
-        if not self.has_started_delivery:
+        if not self._node.phase.is_delivering:
             await self._stop_signal_block()
-            self.has_started_delivery = True
             self._node.delivery.start(is_drain=True)
 
     def _log_running_calls(self) -> None:
@@ -189,7 +189,7 @@ class Drain:
         """Give peers more time to read the last replies, as far as the grace period allows."""
         # The other peers are gone, but the program cancels its tasks only when the drain returns.
         # Until then, a task that calls one of those peers must not crash the program.
-        self._node.dialler.delay_refusals(until=self._node.cluster.work.node_closed)
+        self._node.dialler.delay_refusals()
 
         with self._linger_scope:
             async with trio.open_nursery() as nursery:

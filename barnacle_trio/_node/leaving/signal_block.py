@@ -25,6 +25,7 @@ import trio
 
 from barnacle_trio._base.background import open_background
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.stop_signals import REPEATED_SIGNAL_SECONDS
 from barnacle_trio._base.user_code import (
     DRAIN_CANCEL_DELAY,
@@ -49,13 +50,12 @@ class Host(Protocol):
     """The parts of `Runtime` that a signal block uses."""
 
     name: NodeName
+    phase: Phase
     cluster: ClusterServices
     lifetime: NodeLifetime
     processes: Processes
     signal_block: SignalBlock | None
 
-    @property
-    def has_started_drain(self) -> bool: ...
     def check_open(self) -> None: ...
     async def drain(self, grace: float) -> None: ...
     async def drain_with_barnacles(self, grace: float) -> None: ...
@@ -217,7 +217,7 @@ class SignalBlock:
         blocks.append(self)
         self._runtime.signal_block = self
         try:
-            if self._runtime.has_started_drain:
+            if self._runtime.phase.is_draining:
                 self.cancel()
             yield
         finally:

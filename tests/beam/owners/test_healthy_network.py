@@ -45,7 +45,7 @@ async def own(node, kind, owners):
                 while not await node.register_name(NAME, box):  # noqa: ASYNC110
                     await trio.sleep(0.5)
                 nursery.start_soon(hold)
-                await node._runtime.cluster.work.node_closed.wait()
+                await node._runtime.phase.wait_closed()
                 nursery.cancel_scope.cancel()
 
 

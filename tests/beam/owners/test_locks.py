@@ -249,7 +249,7 @@ async def as_singleton(node, work):
     await node.run_singleton(Atom("x"), work)
     with pytest.raises(trio.ClosedResourceError):
         await node.run_singleton(Atom("x"), work)
-    assert node._runtime.closed, "an earlier error would cancel a sibling `drain`"
+    assert node._runtime.phase.is_closed, "an earlier error would cancel a sibling `drain`"
 
 
 @pytest.mark.parametrize("own", [under_lock, as_singleton])
