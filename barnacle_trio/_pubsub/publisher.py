@@ -15,7 +15,8 @@ import trio
 
 from barnacle_trio._base.errors import ConnectError
 from barnacle_trio._base.formatting import shorten
-from barnacle_trio._node.node import Node, runtime_of
+from barnacle_trio._node.node import Node
+from barnacle_trio._node.runtime import Runtime
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
@@ -41,6 +42,7 @@ class Publisher:
 
     Args:
       node: the local node.
+      runtime: the parts of that node.
       name: the name of the pubsub.
       group: the group in which every node has an adapter.
       notices: is told of each topic and adapter that is used.
@@ -51,6 +53,7 @@ class Publisher:
     def __init__(
         self,
         node: Node,
+        runtime: Runtime,
         name: str,
         group: Atom,
         notices: Notices,
@@ -59,7 +62,7 @@ class Publisher:
         check_open: Callable[[], None],
     ) -> None:
         self._node = node
-        self._runtime = runtime_of(node)
+        self._runtime = runtime
         self._name = name
         self._group = group
         self._notices = notices

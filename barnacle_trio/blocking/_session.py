@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from barnacle_trio._base.background import open_background
 from barnacle_trio._client.node import ClientSettings as ClientSettings
@@ -16,11 +16,13 @@ if TYPE_CHECKING:
     from barnacle_trio import Node
 
 
-class Session(NamedTuple):
-    """The running node of a blocking client, and the monitor of its connections."""
+class Session:
+    """The running node of a blocking client, its `Caller`, and the monitor of its connections."""
 
-    node: Node
-    reachability: Reachability
+    def __init__(self, node: Node, reachability: Reachability) -> None:
+        self.node = node
+        self.caller = runtime_of(node).caller
+        self.reachability = reachability
 
 
 @asynccontextmanager

@@ -23,7 +23,7 @@ from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS
 from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
 from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
 from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, BarnacleInfo
-from .function_metrics import function_metrics
+from .function_metrics import function_histograms, function_metrics
 from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -51,6 +51,9 @@ TASK_CRASHES_COUNTER = Metric(
     unit="{crash}",
     text="Crashes of the supervised children and singleton jobs of this program.",
 )
+
+# Takes the seconds of one call, and the labels of its series.
+type Recorder = Callable[[float, dict[str, str]], object]
 
 
 class NodeMetrics:
@@ -81,6 +84,16 @@ class NodeMetrics:
     def record_unconvertible_message(self) -> None:
         """Count a message that a subscriber has skipped, because it does not fit the topic."""
         self._unconvertible_messages += 1
+
+    def observe_durations(self, create_recorder: Callable[[Histogram], Recorder]) -> None:
+        """Create a recorder for each histogram, and pass it each duration from now on."""
+        recorders = {
+            histogram.name.rpartition(".")[2]: create_recorder(histogram)
+            for histogram in function_histograms(self._functions)
+        }
+        self._functions.counters.observers.append(
+            lambda kind, function, seconds: recorders[kind](seconds, {"function": function})
+        )
 
     def measure(self, *, final: bool = False) -> tuple[Metric, ...]:
         """Return the metrics. ``final`` adds the counters of ended barnacles and functions.
