@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from barnacle_trio._base.errors import ConfigurationError
-from .hints import class_of, is_typed_dict, name_of
+from .hints import class_of, imported_class, is_typed_dict, name_of
 from .pydantic_classes import is_pydantic_dataclass
 
 _VALIDATOR_GROUPS = ("field_validators", "model_validators", "validators", "root_validators")
@@ -59,5 +59,22 @@ def validating_constructor(annotation: Any) -> Callable[[dict[str, Any]], Any]:
             f"pydantic cannot run the validators of {name_of(annotation)} ({problem}): correct the "
             "class, or make their checks in its constructor"
         ) from None
+    validator = imported_class("pydantic_core", "SchemaValidator")(_with_lists(adapter.core_schema))
     # A strict class would accept only an instance, and no dict.
-    return partial(adapter.validate_python, strict=False, by_name=True, by_alias=False)
+    return partial(validator.validate_python, strict=False, by_name=True, by_alias=False)
+
+
+def _with_lists(schema: Any) -> Any:
+    """Copy a core schema, so that an `Iterable` stays a list instead of becoming an iterator."""
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_with_lists, schema))
+    if type(schema) is not dict:
+        return schema
+
+    copy = {key: _with_lists(item) for key, item in schema.items()}
+    match schema:
+        case {"type": "generator"}:
+            copy["type"] = "list"
+        case {"type": "default", "default": default}:  # It is the user's value, not a schema.
+            copy["default"] = default
+    return copy

@@ -1,5 +1,6 @@
 """Pydantic's validators run on a plain dataclass and on a `TypedDict`."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
 
@@ -154,6 +155,25 @@ def test_validator_of_a_nested_typed_dict_runs_once():
 
     term = atom_map(inner=atom_map(count=0))
     assert from_term(term, Model).inner == from_term(term, Outer)["inner"] == {"count": 1}
+
+
+def test_iterable_arrives_as_a_list():
+    class Batch(TypedDict):
+        rows: Iterable[int]
+        check = field_validator("rows")(lambda rows: rows)
+
+    @dataclass
+    class Invoice:
+        prices: Iterable[int]
+        options: dict[str, str] = Field({"type": "generator"})  # noqa: RUF009
+
+        @model_validator(mode="after")
+        def check(self):
+            positive(sum(self.prices))  # This would exhaust an iterator.
+            return self
+
+    assert_arrives(Batch(rows=[1, 2]), Batch)
+    assert from_term(atom_map(prices=[1, 2]), Invoice) == Invoice([1, 2], {"type": "generator"})
 
 
 def test_other_features_of_a_dataclass_still_work():
