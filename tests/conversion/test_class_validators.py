@@ -1,6 +1,6 @@
 """Pydantic's validators run on a plain dataclass and on a `TypedDict`."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypedDict
 
@@ -174,6 +174,17 @@ def test_iterable_arrives_as_a_list():
 
     assert_arrives(Batch(rows=[1, 2]), Batch)
     assert from_term(atom_map(prices=[1, 2]), Invoice) == Invoice([1, 2], {"type": "generator"})
+
+
+def test_items_of_a_collection_keep_their_constraints():
+    @dataclass
+    class Split(Checked):
+        cents: int
+        shares: Collection[pydantic.PositiveInt]
+
+    assert_arrives(Split(3, [1, 2]), Split)
+    assert dump_error(Split(3, [4, -1]), Split).startswith("shares[1]: ")
+    assert load_error(atom_map(cents=3, shares=[4, -1]), Split).startswith("shares[1]: ")
 
 
 def test_other_features_of_a_dataclass_still_work():
