@@ -174,12 +174,12 @@ def _resolve_lazy_imports(module: ModuleType) -> None:
 def _names_of_imported_modules(module: ModuleType) -> set[str]:
     """Return the names that a module binds with ``import x``, or none if it has no source."""
     try:
-        statements = ast.parse(inspect.getsource(module)).body
+        tree = ast.parse(inspect.getsource(module))
     except OSError, TypeError, SyntaxError:
         return set()
     return {
         alias.asname or alias.name.partition(".")[0]
-        for statement in statements
+        for statement in ast.walk(tree)  # An import may be inside an `if`.
         if isinstance(statement, ast.Import)
         for alias in statement.names
     }

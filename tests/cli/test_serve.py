@@ -207,6 +207,13 @@ def test_lazily_imported_modules_stay_unloaded(write_modules):
 
 
 @needs_python_3_15("lazy imports")
+def test_conditional_lazy_import_stays_unloaded(write_modules):
+    write_modules(large="", app=f"if True:\n    lazy import large\n{dedent(API)}")
+    assert load_functions(["app"])
+    assert "large" not in sys.modules
+
+
+@needs_python_3_15("lazy imports")
 @pytest.mark.parametrize("line", ["import missing_dependency", "raise SystemExit(0)"])
 def test_lazy_import_that_fails_is_reported(write_modules, caplog, line):
     write_modules(gpu=line, app=f"lazy from gpu import train\n{dedent(API)}")
