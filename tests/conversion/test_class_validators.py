@@ -187,6 +187,16 @@ def test_items_of_a_collection_keep_their_constraints():
     assert load_error(atom_map(cents=3, shares=[4, -1]), Split).startswith("shares[1]: ")
 
 
+def test_field_that_is_no_parameter_keeps_its_constraints():
+    @dataclass
+    class Payment(Checked):
+        cents: int
+        attempts: pydantic.PositiveInt = field(default=0, init=False)
+
+    assert_arrives(Payment(3), Payment)
+    assert load_error(atom_map(cents=3, attempts=-1), Payment).startswith("attempts: ")
+
+
 def test_other_features_of_a_dataclass_still_work():
     @dataclass
     class Rich(Checked):
