@@ -49,5 +49,6 @@ def check_attributes(
         if is_lost and not is_equal(item, default, if_unknown=False):
             raise ConversionError(
                 f"this attribute is not a field of {cls.__name__}, so it would arrive with the "
-                "value that the class has: make it a field, with an annotation"
+                "value that the class has: make it a field, with an annotation. If it belongs to a "
+                "cache, set it in __post_init__ instead of in the class"
             )._prepend_name(name)
