@@ -3,7 +3,7 @@
 import re
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import suppress
-from inspect import ismemberdescriptor
+from inspect import isbuiltin, ismemberdescriptor
 
 from .formatting import hide_url_secrets, join_first, one_line
 from .names import NodeName
@@ -301,7 +301,9 @@ class NodeCrashed(BarnacleError):
 
 def copy_exception(error: Exception) -> Exception:
     """Copy an exception, so that several tasks can raise it without sharing one traceback."""
-    copy = type(error).__new__(type(error), *error.args)
+    # A `__new__` in Python may take other arguments than ``args``.
+    constructors = (base.__new__ for base in type(error).__mro__)
+    copy: Exception = next(filter(isbuiltin, constructors))(type(error), *error.args)
     copy.__dict__.update(error.__dict__)
     if hasattr(error, "__notes__"):
         copy.__dict__["__notes__"] = list(error.__notes__)

@@ -225,10 +225,19 @@ class Declined(Exception):
     reason: str | None = None
 
 
+class HttpError(Exception):
+    def __new__(cls, _status, _url):
+        return super().__new__(cls)
+
+    def __init__(self, status, url):
+        super().__init__(f"{status} for {url}")
+
+
 @pytest.mark.parametrize(
     "error",
     [
         Declined(5),
+        HttpError(404, "/orders"),
         OSError("no route"),
         FileNotFoundError(2, "missing", "a.txt"),
         UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"),
