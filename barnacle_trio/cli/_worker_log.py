@@ -64,11 +64,14 @@ def _create_handler() -> logging.Handler:
 def _should_print(record: logging.LogRecord) -> bool:
     """Leave a record to the program's handlers, which may mask it or keep it in a private file."""
     handlers = list(_program_handlers(record.name))
+    is_ours = record.name.partition(".")[0] == _LIBRARY
     if record.levelno < logging.WARNING:
+        if is_ours:  # `-v` must work beside a handler that takes only the library's errors.
+            return all(record.levelno < handler.level for _name, handler in handlers)
         return not handlers
 
     # A worker's problems must be seen. Django's default handlers discard them in production.
-    return record.name.partition(".")[0] == _LIBRARY or not any(
+    return is_ours or not any(
         record.levelno >= handler.level for name, handler in handlers if name != "django"
     )
 

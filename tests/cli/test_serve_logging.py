@@ -125,6 +125,14 @@ async def test_handler_of_the_librarys_logger_hides_no_error(tmp_path):
     assert_one_error(await log_of(tmp_path, module=module), OUR_PREFIX)
 
 
+async def test_verbose_works_beside_a_handler_for_the_librarys_errors(tmp_path):
+    module = (
+        "errors = logging.FileHandler('errors.log'); errors.setLevel(logging.ERROR); "
+        "logging.getLogger('barnacle_trio').addHandler(errors)"
+    )
+    assert "INFO barnacle_trio.node: " in await log_of(tmp_path, "-v", module=module)
+
+
 @pytest.mark.slow
 async def test_default_handlers_of_django_hide_no_error(tmp_path):
     require_modules("django")
