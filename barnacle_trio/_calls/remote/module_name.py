@@ -31,5 +31,6 @@ def module_name_of(function: Callable[..., Any]) -> str:
     if spec is not None and spec.name not in _MAIN_NAMES:  # As with `python -m shop.tasks`.
         return str(spec.name)
     if path.stem == "__main__":
-        return f"{path.absolute().parent.name}.__main__"
-    return path.absolute().parent.name if path.stem == "__init__" else path.stem
+        return path.name  # The name of its folder or archive may change with each release.
+    path = path.resolve()
+    return path.parent.name if path.stem == "__init__" else path.stem

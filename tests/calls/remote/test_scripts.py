@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from tests.support.cli_lab import environ
+from tests.support.platforms import needs_posix
 from tests.support.process import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.real_time
@@ -30,9 +31,10 @@ TYPED = f"exec({PROGRAM!r})\n"
         (["-m", "shop.tasks"], "", "shop.tasks"),
         (["-m", "cProfile", "-o", "profile", "shop/tasks.py"], "", "tasks"),
         (["-m", "shop"], "", "shop.__main__"),
-        (["shop"], "", "shop.__main__"),
-        (["shop/__main__.py"], "", "shop.__main__"),
+        (["shop"], "", "__main__.py"),
+        (["shop/__main__.py"], "", "__main__.py"),
         (["billing/__init__.py"], "", "billing"),
+        pytest.param(["worker"], "", "tasks", marks=needs_posix("symbolic links")),
         (["-c", PROGRAM], "", "__main__"),
         (["-"], PROGRAM, "__main__"),
         (["-i"], TYPED, "__main__"),
@@ -45,6 +47,8 @@ def test_declared_module(tmp_path, arguments, typed, expected):
     for name in ("shop/tasks.py", "shop/__main__.py", "billing/__init__.py"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(PROGRAM)
+    if arguments == ["worker"]:
+        (tmp_path / "worker").symlink_to("shop/tasks.py")
 
     result = subprocess.run(
         [sys.executable, *arguments],
