@@ -195,7 +195,7 @@ def test_export_at_exit_has_all_calls(worker, start_script):
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import ConsoleMetricExporter, PeriodicExportingMetricReader
 from barnacle_trio import metrics
-from barnacle_trio._node import metrics as node_metrics
+from barnacle_trio._node.monitoring import metrics as node_metrics
 
 def count_calls(data):
     exported = {metric.name: metric for metric in data.resource_metrics[0].scope_metrics[0].metrics}
