@@ -107,7 +107,7 @@ class _NodeLoop:
 
     @property
     def has_ended(self) -> bool:
-        return self._runtime.closed
+        return self._runtime.phase.is_closed
 
     def end_error(self) -> Exception:
         return trio.ClosedResourceError("this node was closed")
