@@ -6,6 +6,7 @@ creates a value of that class. So the receiver lets pydantic create the value.
 
 from collections.abc import Callable
 from functools import partial
+from types import get_original_bases
 from typing import Any
 
 from barnacle_trio._base.errors import ConfigurationError
@@ -26,7 +27,7 @@ def find_validator(cls: Any) -> str | None:
         if is_from_pydantic and "Validator" in type(getattr(member, "decorator_info", 0)).__name__:
             return str(name)
 
-    bases = getattr(cls, "__orig_bases__", ()) if is_typed_dict(cls) else cls.__bases__
+    bases = get_original_bases(cls) if is_typed_dict(cls) else cls.__bases__
     classes = (class_of(base) for base in bases if isinstance(class_of(base), type))
     return next(filter(None, map(find_validator, classes)), None)
 

@@ -1,6 +1,7 @@
 """Binds the type parameters of generic classes and aliases to their arguments."""
 
 from collections.abc import Iterable, Mapping
+from types import get_original_bases
 from typing import Any, TypeVar, TypeVarTuple, Unpack, get_args, get_origin
 
 from barnacle_trio._base.errors import ConfigurationError
@@ -103,7 +104,7 @@ def _bind_bases(cls: type, bindings: dict[Any, Any]) -> dict[type, dict[Any, Any
 
 def bases_of(cls: type) -> list[Any]:
     """Return the bases of a class as they are written, such as ``Base[int]``."""
-    bases = vars(cls).get("__orig_bases__", cls.__bases__)
+    bases = get_original_bases(cls)
     return [base for base in bases if isinstance(get_origin(base) or base, type)]
 
 

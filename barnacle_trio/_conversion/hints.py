@@ -5,7 +5,21 @@ import sys
 from collections.abc import Container
 from datetime import date, datetime
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NewType, Self, TypeVar, Union, get_args, get_origin
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NewType,
+    NotRequired,
+    ReadOnly,
+    Required,
+    Self,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+)
 
 from .evaluation import (
     Deferred,
@@ -25,8 +39,12 @@ type _Metadata = tuple[Any, ...]
 
 _MAX_ALIAS_DEPTH = 100  # An alias can be its own value.
 
-# These are compared by name, because `typing_extensions` has its own versions of them.
-_QUALIFIERS = frozenset({"Final", "NotRequired", "ReadOnly", "Required"})
+_QUALIFIERS: dict[Any, str] = {
+    Final: "Final",
+    NotRequired: "NotRequired",
+    ReadOnly: "ReadOnly",
+    Required: "Required",
+}
 
 # These pydantic types only select a validator. At run time, their values have built-in types.
 PYDANTIC_MARKERS = {
@@ -87,8 +105,7 @@ def name_of(annotation: Any) -> str:
 
 def qualifier_of(annotation: Any) -> str | None:
     """Return the name of the outer qualifier, such as ``"Required"`` or ``"Final"``, or None."""
-    name = getattr(get_origin(annotation), "_name", None)
-    return name if name in _QUALIFIERS else None
+    return _QUALIFIERS.get(get_origin(annotation))
 
 
 def unwrap(annotation: Any) -> Any:
