@@ -19,6 +19,7 @@ a call's context  `task_context.py`, `sentry.py`; `propagation.py` registers the
                   travel with a call, with the help of `context_reads.py`
 the program       `home_thread.py`, `forks.py`, `import_hook.py`, `stop_signals.py`;
                   `anonymous_names.py` reserves a node name without a port mapper
+a node's phase    `phase.py` says whether it is running, draining or closed
 `net/`            listening, connecting and reading
 `platform/`       everything that differs between operating systems
 `workarounds/`    everything that relies on the internals of other libraries

@@ -18,7 +18,7 @@ which failures to log   `logged_failures.py`            `dials.py`
 
 =====================  ======================================================================
 `api.py`               `open_barnacle` and the other entry points; `options.py` checks them
-`peers.py`             the plan's record of a peer: its listing, its connection and its dials
+`peers.py`             the plan's record of a peer, with its backoff and its quarantine
 `hooks.py`             what a `Node` offers beyond the protocols in `_core/transport.py`
 `joining.py`           makes the operations of a starting node wait for the first round
 `listeners.py`         the channels that carry events to users

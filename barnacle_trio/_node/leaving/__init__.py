@@ -1,5 +1,7 @@
 """The steps by which a node leaves its cluster.
 
+They advance the node's `Phase`, in `_base/phase.py`, which the lower layers read.
+
 =================  ==============================================================================
 `drain.py`         the steps of a drain, in their order; start here
 `delivery.py`      waits for the program's last messages to arrive before the connections close
