@@ -2,14 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from .dataclasses import pickle_by_name
 from .errors import DiscoveryError
 from .formatting import repr_without_url_secrets
 from .names import NodeName
 
-DownReason: TypeAlias = Literal["lost", "silent", "left", "closed_by_us", "pruned", "replaced"]
+DownReason = Literal["lost", "silent", "left", "closed_by_us", "pruned", "replaced"]
 """Why a node is down.
 
 - ``lost``: the connection broke, or the peer crashed.

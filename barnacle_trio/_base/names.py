@@ -5,7 +5,7 @@ import string
 from collections.abc import Callable
 from ipaddress import ip_address
 from secrets import choice, randbelow
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from .formatting import cut_at_password, shorten
 
@@ -124,7 +124,7 @@ def check_host(name: NodeName, error_type: type[Exception] = ValueError) -> Node
     return name
 
 
-Match: TypeAlias = str | Callable[[NodeName], bool]
+type Match = str | Callable[[NodeName], bool]
 """Selects node names: a glob for the whole name (``"my_app@*"``), or a predicate."""
 
 

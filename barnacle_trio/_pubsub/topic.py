@@ -65,8 +65,9 @@ class Topic[T]:
         converter = converter_for(self._type, for_python=True, names_classes=True)
         return within_limits(limits, converter.dump, message)
 
-    def _load(self, term: Any) -> Any:
-        return converter_for(self._type, is_strict=True, names_classes=True).load(term)
+    def _load(self, term: Any) -> T:
+        message: T = converter_for(self._type, is_strict=True, names_classes=True).load(term)
+        return message
 
 
 class TopicMessages[T](trio.abc.ReceiveChannel[T | MissedMessages]):

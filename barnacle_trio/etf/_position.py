@@ -12,7 +12,7 @@ MAX_SEARCHED_ELEMENTS = 100_000
 MAX_KEY_CHARS = 40
 
 # For each container around a value, outermost first: its type, and the value's key or index.
-_Path = list[tuple[type, Any]]
+type _Path = list[tuple[type, Any]]
 
 
 def with_position(error: EncodeError, term: Any, value: Any) -> EncodeError:

@@ -60,7 +60,7 @@ class DecodeState:
         self.header_atoms = header_atoms
 
 
-ScalarReader = Callable[[bytes, int, DecodeState], tuple[Any, int]]
+type ScalarReader = Callable[[bytes, int, DecodeState], tuple[Any, int]]
 
 
 def read_exactly(data: bytes, start: int, size: int) -> bytes:

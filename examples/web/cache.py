@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from cachetools import TTLCache
 
@@ -10,7 +10,6 @@ from barnacle_trio import MissedMessages, PubSub, Topic
 from .settings import MAX_AGE
 
 TOPIC = Topic("changed", str)
-T = TypeVar("T")
 
 
 class Cache:
@@ -18,7 +17,7 @@ class Cache:
         self.pubsub = pubsub
         self.entries: TTLCache[str, dict[str, Any]] = TTLCache(maxsize=10_000, ttl=MAX_AGE)
 
-    async def get(self, table: str, key: str | int, read: Callable[[], Awaitable[T]]) -> T:
+    async def get[T](self, table: str, key: str | int, read: Callable[[], Awaitable[T]]) -> T:
         # Add the entry before the read, so that a change during the read removes it.
         entry: dict[str, T] = self.entries.setdefault(row_name(table, key), {})
         if "value" not in entry:

@@ -9,7 +9,7 @@ from barnacle_trio import Atom, Node, aio
 from .database import Database, DatabaseUnavailable
 
 logger = logging.getLogger(__name__)
-Job = Callable[[], Awaitable[None]]
+type Job = Callable[[], Awaitable[None]]
 
 
 async def run_job(node: Node, database: Database, name: str, period: int, job: Job) -> None:

@@ -1,9 +1,6 @@
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
-
-class AsyncValue(Generic[T]):
+class AsyncValue[T]:
     value: T
     def __init__(self, value: T) -> None: ...
     async def wait_value(

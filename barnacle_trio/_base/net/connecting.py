@@ -5,7 +5,6 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
-from typing import TypeAlias
 
 import trio
 
@@ -27,7 +26,7 @@ MAX_KEPT_ATTEMPTS = 4
 # The limit for all other concurrent attempts to one host. Its other addresses have to wait.
 MAX_CONCURRENT_ATTEMPTS = 16
 
-Connect: TypeAlias = Callable[[], Awaitable[trio.SocketStream]]
+type Connect = Callable[[], Awaitable[trio.SocketStream]]
 
 
 async def race(*contenders: Connect) -> trio.SocketStream:

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import outcome
 import trio
@@ -38,7 +38,7 @@ KILLED = Atom("killed")
 # entry whose message was removed (see `TrackedMessage`).
 NO_MESSAGE: Any = object()
 
-Match: TypeAlias = Callable[[Any], bool]
+type Match = Callable[[Any], bool]
 type WakeCallback = Callable[[outcome.Outcome[Any]], object]
 
 

@@ -17,7 +17,7 @@ from .table import ProcessEntry, ProcessTable, WatchKey
 type OnDown = Callable[[Any], None]
 
 # Looks up a name in the background, then calls back with the pid or the reason for the failure.
-FindGlobalName = Callable[[GlobalName, Callable[[Pid | Atom], None]], None]
+type FindGlobalName = Callable[[GlobalName, Callable[[Pid | Atom], None]], None]
 
 
 class MonitorHandler(Protocol):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from secrets import randbelow
 from struct import Struct
-from typing import Any, NamedTuple, NewType, TypeAlias
+from typing import Any, NamedTuple, NewType
 
 from barnacle_trio._base.errors import RemoteProtocolError
 from barnacle_trio._base.names import NodeName
@@ -21,7 +21,7 @@ from .frames import UNFRAGMENTED_FLAGS, Flag
 
 # -- messages: the parser validates their fields against the annotations ---------------------------
 
-Mfa: TypeAlias = tuple[Atom, Atom, int]
+type Mfa = tuple[Atom, Atom, int]
 UnlinkId = NewType("UnlinkId", int)
 SpawnFlags = NewType("SpawnFlags", int)
 SPAWNED_LINKED = 1
@@ -186,7 +186,7 @@ class Unknown(NamedTuple):
     op: int
 
 
-Message: TypeAlias = (
+type Message = (
     Send | RegSend | AliasSend | Link | Unlink | UnlinkAck | LinkExit | Exit2 | AliasExit
     | GroupLeader | Monitor | Demonitor | MonitorExit | SpawnRequest | SpawnReply | Unknown
 )  # fmt: skip

@@ -1,11 +1,14 @@
 """`Job`, which holds the outcome of a finished job, and the errors for timeouts."""
 
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import trio
 
 from barnacle_trio._base.errors import copy_exception
 from barnacle_trio._base.names import NodeName
+
+# `Job` is invariant. For a type parameter, checkers would infer covariance from the private fields.
+Result = TypeVar("Result", default=Any)
 
 
 class JobTimeoutError(trio.TooSlowError, TimeoutError):
@@ -23,7 +26,7 @@ class Overloaded(JobTimeoutError):
     """
 
 
-class Job[Result = Any]:
+class Job(Generic[Result]):
     """A finished job or call; see `Node.run_jobs` and `Node.run_many`."""
 
     __slots__ = ("_error", "_result", "argument", "node")
@@ -54,7 +57,7 @@ class Job[Result = Any]:
         return self._result
 
 
-def take_result[Result = Any](job: Job[Result]) -> Result:
+def take_result[T](job: Job[T]) -> T:
     """Return a job's result or raise its error, and remove the error from the job.
 
     Otherwise, the job and the error would form a reference cycle through the traceback, which keeps

@@ -3,7 +3,7 @@
 import math
 from dataclasses import replace
 from enum import IntEnum
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from barnacle_trio.etf import Atom, Limits, Pid, decode
 from barnacle_trio.etf._encode import VERSION as ETF_VERSION
@@ -61,7 +61,7 @@ ENVELOPE_BYTES = 1024
 ENTRY_BYTES = 48
 
 # An encoded argument or result. See `pack_payload` for its form in a message.
-Payload: TypeAlias = bytes | EncodedParts
+Payload = bytes | EncodedParts
 # If the parts of a payload are smaller than this on average, joining them is cheaper.
 MIN_PART_BYTES = 4096
 # Larger counts and durations from a peer are reduced to this, which still fits into a float.

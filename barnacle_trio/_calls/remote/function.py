@@ -156,7 +156,7 @@ class _Unchanged:
 _UNCHANGED: Any = _Unchanged()
 
 
-class RemoteFunction[**P, Result_co]:
+class RemoteFunction[**P, Result]:
     """A function that nodes can serve and call. The decorator `remote` creates it.
 
     Calling the object runs the function locally, with the declared defaults. That ignores its
@@ -187,7 +187,7 @@ class RemoteFunction[**P, Result_co]:
         """The callable that is served: the decorated function, unless `implement` set another."""
         return self._definition.function if self._implementation is None else self._implementation
 
-    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result_co:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Result:
         if self._options.node is not None:
             raise ConfigurationError(
                 f"{self.name}() would run here, not on {self._options.node}: pass the function and "
@@ -198,7 +198,7 @@ class RemoteFunction[**P, Result_co]:
         if self._implementation is None and definition.is_empty:
             definition.refuse_call()
 
-        result: Result_co
+        result: Result
         if self._serve_options.batch is not None:
             result = call_as_batch(definition.signature, self.implementation, *args, **kwargs)
         elif self._implementation is None and not definition.has_field_defaults:

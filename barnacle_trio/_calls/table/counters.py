@@ -4,11 +4,11 @@ from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from itertools import accumulate
-from typing import Literal, TypeAlias
+from typing import Literal
 
 type RunResult = Literal["ok", "error", "cancelled"]
 """How a call ended at its worker."""
-Outcome: TypeAlias = Literal["ok", "error", "timeout", "overloaded", "lost", "cancelled"]
+Outcome = Literal["ok", "error", "timeout", "overloaded", "lost", "cancelled"]
 """How a call ended for its caller."""
 
 # The table shows the last minute, which advances in steps.
