@@ -45,9 +45,11 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
     clients in this process. Nothing travels back to the caller.
 
     The caller and the worker must both register a variable of the same name. The worker may do so
-    during a call, as with a lazy import. But the other calls that are running then may still see the
-    default if compiled code reads the variable, as pydantic's ``default_factory`` does. A peer can set no other variable, but it can give this
-    one any value, so the value is not authentication.
+    during a call, as with a lazy import. But the other calls that are running then may still see
+    the default if they read the variable through a callback, such as a ``default_factory``.
+
+    A peer can set no other variable, but it can give this one any value, so the value is not
+    authentication.
 
     A default does not travel, and neither does None. For any other value that is not a string of
     at most 4096 bytes in UTF-8, the call raises `ConversionError`. A batch has the value only if
