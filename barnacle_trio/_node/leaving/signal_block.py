@@ -161,7 +161,12 @@ class SignalBlock:
         with self.marking_drained():
             async with self.open():
                 with self.scope:  # noqa: ASYNC100 - the block has the checkpoints
-                    yield self.scope
+                    try:
+                        yield self.scope
+                    finally:
+                        # Users may check `cancelled_caught` of any block. With a shield, this scope
+                        # catches the cancellation, and that of an outer block resumes in `open`.
+                        self.scope.shield = self._got_signal
 
     @contextmanager
     def marking_drained(self) -> Iterator[None]:

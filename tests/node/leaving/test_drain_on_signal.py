@@ -630,6 +630,13 @@ async def test_owner_in_the_inner_block_is_announced_until_it_is_done(autojump_c
     assert log == ["saved", "goodbye", "silent"]
 
 
+async def test_scopes_of_nested_blocks_both_show_the_signal(autojump_clock, a, c):
+    async with a.drain_on_signal(GRACE) as outer, c.drain_on_signal(GRACE) as inner:
+        stop()
+        await trio.sleep_forever()
+    assert (outer.cancelled_caught, inner.cancelled_caught) == (True, True)
+
+
 async def test_inner_node_stays_open_during_the_outer_cleanup(autojump_clock, a, c):
     async with c.open_mailbox() as mailbox, trio.open_nursery() as nursery:
         nursery.start_soon(mailbox.receive)
