@@ -73,6 +73,7 @@ class Drain:
         self._cleanup_scope = trio.CancelScope()
         self._refuse_calls_at = math.inf
         self._callers = 0
+        self._has_block_sent = False  # see `_wait_while_cleanup_sends`
         self._done = trio.Event()
 
     async def wait(self, grace: float) -> None:
@@ -99,6 +100,14 @@ class Drain:
         for scope in (self._grace_scope, self._linger_scope):
             scope.cancel("all callers of drain were cancelled")
 
+    def admit_message(self) -> bool:
+        """Record that the calling task sends a message. Return False if it must get an error."""
+        block = self._node.signal_block
+        if block is None or not (block.is_running and block.encloses_caller()):
+            return True
+        self._has_block_sent = True
+        return not self._node.phase.is_delivering
+
     @property
     def _last_quarter_at(self) -> float:
         """The time at which the last quarter of the grace period starts."""
@@ -122,6 +131,7 @@ class Drain:
                 await self._stop_signal_block()
                 await node.cluster.work.cancel_and_wait(self._last_quarter_at)
                 self._stop_accepting()
+                await self._wait_while_cleanup_sends()
                 await self._start_delivery()
                 async with trio.open_nursery() as flushing:
                     flushing.start_soon(node.delivery.wait)
@@ -161,6 +171,17 @@ class Drain:
     async def _stop_signal_block(self) -> None:
         if self._node.signal_block is not None:
             await self._node.signal_block.stop_servers()
+
+    async def _wait_while_cleanup_sends(self) -> None:
+        """Do not interrupt the cleanup of a signal block in a series of messages."""
+        block = self._node.signal_block
+        with trio.move_on_at(self._last_quarter_at):  # noqa: ASYNC912 - it may not have to wait
+            while self._has_block_sent and block is not None and block.is_running:
+                self._has_block_sent = False
+                self._calls.refuse()  # Nothing would wait for a new call.
+                for connection in self._node.peers:  # The cleanup may be waiting for a slow peer.
+                    await connection.writer.flush()
+                await block.stop_servers()
 
     async def _start_delivery(self) -> None:
         """Give the cleanup of a signal block a moment to send, and then end the last messages."""

@@ -728,6 +728,26 @@ async def test_message_of_prompt_cleanup_arrives(autojump_clock, a, b, seconds):
         assert len(box) == 1
 
 
+async def test_cleanup_that_keeps_sending_is_not_interrupted(autojump_clock, a, b):
+    async with b.open_mailbox("box") as box:
+        async with in_cleanup(a, after=0):
+            for number in range(50):
+                await a.send(box.pid, number)
+                await trio.sleep(0.1)
+        assert len(box) == 50
+
+
+async def test_cleanup_that_never_stops_sending_fails_within_the_grace(autojump_clock, a):
+    async def send_forever():
+        while True:
+            await a.send(("box", B), 1)
+            await trio.sleep(0.1)
+
+    async with in_cleanup(a, after=0):
+        with trio.fail_after(GRACE), pytest.raises(PeerUnreachable, match="this node is leaving"):
+            await send_forever()
+
+
 async def test_message_of_late_cleanup_fails_immediately(autojump_clock, a):
     # The slow goodbye keeps the connection open, although the last messages were delivered.
     async with (
