@@ -34,7 +34,7 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.user_code import log_cleanup_errors
 from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice, is_in_asyncio_loop
 from barnacle_trio._base.workarounds.mock_clock import follow_real_time
-from barnacle_trio._base.workarounds.thread_advice import is_no_loop_error, needs_async_def
+from barnacle_trio._base.workarounds.thread_advice import add_no_loop_advice
 from .transport import Transport
 
 MAX_NAMES = 100_000  # A longer result is truncated, and counts as partial.
@@ -281,8 +281,7 @@ async def _call_in_thread(strategy: Callable[[NodeName], object], local: NodeNam
             max_threads=MAX_THREADS_PER_STRATEGY,
         )
     except Exception as error:
-        if is_no_loop_error(error, has_asyncio=is_in_asyncio_loop()):
-            raise needs_async_def(strategy, error) from error
+        add_no_loop_advice(error, strategy, has_asyncio=is_in_asyncio_loop())
         raise
     return result
 

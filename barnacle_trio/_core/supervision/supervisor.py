@@ -23,7 +23,7 @@ from typing import Any, Literal, Protocol, get_args
 import trio
 
 from barnacle_trio._base.background import require_trio, unwrap_exit
-from barnacle_trio._base.callables import redacted_repr
+from barnacle_trio._base.callables import redacted_repr, signature_of
 from barnacle_trio._base.errors import BarnacleCrashed, ConfigurationError, leaf_exceptions
 from barnacle_trio._base.formatting import one_line, shorten
 from barnacle_trio._base.logs import error_kind
@@ -394,7 +394,7 @@ class _Child:
         try:
             running = self._function(task_status=task_status)
         except TypeError as error:
-            if "'task_status'" not in str(error):
+            if _accepts_task_status(self._function):
                 raise
             raise TypeError(f"child {shorten(self._spec.name)}: {error}{_WRAP_ADVICE}") from error
 
@@ -475,3 +475,13 @@ async def _open_task_nursery() -> AsyncIterator[trio.Nursery]:
         raise error  # Outside the `except` clause, so that the error keeps its own context.
     finally:
         del error  # Its traceback refers to this frame, which would make a cycle.
+
+
+def _accepts_task_status(function: ChildFunction) -> bool:
+    try:
+        signature_of(function).bind_partial(task_status=None)
+    except TypeError:
+        return False
+    except ValueError:  # Some built-in functions have no signature.
+        return True
+    return True
