@@ -194,10 +194,15 @@ class SignalBlock:
                 finally:
                     self._block_ended.set()
                     if self._drain_requested.is_set():
-                        with trio.CancelScope(shield=self.is_nested):
-                            await self._drained.wait()  # noqa: ASYNC102 - the drain is bounded
-                        # Without our handler, a repeat of the signal would kill the program.
-                        await trio.sleep_until(self._repeats_end_at)  # noqa: ASYNC102
+                        await self._wait_for_drain()  # noqa: ASYNC102 - the drain is bounded
+        await trio.lowlevel.checkpoint_if_cancelled()  # The outer blocks end too.
+
+    async def _wait_for_drain(self) -> None:
+        # The cancellation of an outer block must not replace an exception of this block's cleanup.
+        with trio.CancelScope(shield=self.is_nested):
+            await self._drained.wait()
+            # Without our handler, a repeat of the signal would kill the program.
+            await trio.sleep_until(self._repeats_end_at)
 
     def _check_can_open(self) -> None:
         if threading.current_thread() is not threading.main_thread():

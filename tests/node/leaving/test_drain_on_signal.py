@@ -637,6 +637,29 @@ async def test_scopes_of_nested_blocks_both_show_the_signal(autojump_clock, a, c
     assert (outer.cancelled_caught, inner.cancelled_caught) == (True, True)
 
 
+async def test_signal_skips_the_code_after_an_inner_block(autojump_clock, a, c):
+    log = []
+    async with a.drain_on_signal(GRACE):
+        async with c.drain_on_signal(GRACE):
+            stop()
+            await trio.sleep_forever()
+        log.append("continued")
+    assert not log
+
+
+async def test_error_in_the_cleanup_of_an_inner_block_propagates(autojump_clock, a, c):
+    async def fail_in_cleanup():
+        async with a.drain_on_signal(GRACE), c.drain_on_signal(GRACE):
+            stop()
+            try:
+                await trio.sleep_forever()
+            finally:
+                raise OSError("the disk is full")
+
+    with pytest.raises(OSError, match="the disk is full"):
+        await fail_in_cleanup()
+
+
 async def test_inner_node_stays_open_during_the_outer_cleanup(autojump_clock, a, c):
     async with c.open_mailbox() as mailbox, trio.open_nursery() as nursery:
         nursery.start_soon(mailbox.receive)
