@@ -13,9 +13,13 @@ many calls   `many.py`, `many_timeouts.py`          `batches.py`
 a stream     `reading.py`, `stream_attempt.py`      `stream_server.py`
 ===========  =====================================  ==========================================
 
-During a deployment, `declaration.py`, `module_name.py`, `layouts.py`, `versions.py` and
-`binding.py` match the two sides' versions of a function. `tracing.py`, `propagation.py`,
-`results.py` and `statistics.py` serve both sides, and `host.py` is what both need from their node.
+During a deployment, the two sides have different versions of a function. `binding.py` fits a call
+to the worker's version, or refuses it. It compares what `declaration.py` says about each: the
+parameters, the module (`module_name.py`) and the fields of records (`layouts.py`). `versions.py`
+remembers the version of each worker.
+
+`tracing.py` creates spans, `propagation.py` carries context variables, `statistics.py` counts the
+calls, and `results.py` explains too large a result. `host.py` is what both sides need of a node.
 `workers.py` lists a function's workers, and `directory.py` explains why a call has found none.
 `wrappers.py` calls an ``async def`` through a decorator's plain wrapper.
 
