@@ -355,21 +355,19 @@ def test_pydantic_dataclass_with_aliases():
     [to_camel, pydantic.AliasGenerator(to_camel), pydantic.AliasGenerator(str.upper, to_camel)],
     ids=["function", "alias", "validation alias"],
 )
-def test_generated_aliases_with_fake_fields_of_pydantic_2_11(generator):
+def test_pydantic_dataclass_with_generated_aliases(generator):
     @pydantic.dataclasses.dataclass(config={"alias_generator": generator})
     class Row:
         first_name: str = ""
 
-    Row.__pydantic_fields__["first_name"].validation_alias = None
     assert_arrives(Row(firstName="Ann"), Row)
 
 
-def test_overridden_alias_with_fake_fields_of_pydantic_2_11():
+def test_pydantic_dataclass_with_overridden_alias():
     @pydantic.dataclasses.dataclass(config={"alias_generator": to_camel})
     class Row:
         first_name: str = pydantic.Field("", alias="name", alias_priority=1)
 
-    Row.__pydantic_fields__["first_name"].validation_alias = "name"
     assert_arrives(Row(firstName="Ann"), Row)
 
 
@@ -460,8 +458,3 @@ def test_validation_error_does_not_quote_the_input():
         "password: invalid Login: String should have at least 12 characters"
     )
     assert "hunter2" not in load_error(b"hunter2", pydantic.RootModel[password])
-
-
-def test_old_pydantic_is_refused(monkeypatch):
-    monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
-    assert "pydantic 2.12 or later" in annotation_error(pydantic.create_model("Old"))

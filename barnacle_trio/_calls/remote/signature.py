@@ -20,7 +20,7 @@ from barnacle_trio._conversion.api import (
 )
 from barnacle_trio._conversion.evaluation import function_hints, namespace_of
 from barnacle_trio._conversion.hints import class_of, expand_alias, name_of
-from barnacle_trio._conversion.pydantic_classes import is_pydantic_field
+from barnacle_trio._conversion.pydantic_classes import is_pydantic_field, require_supported_version
 from barnacle_trio.etf import Atom
 from .protocol import ARGS, KWARGS, READS_UNSET, TYPED, named_items
 
@@ -123,6 +123,7 @@ class Signature:
     def _add_parameter(self, parameter: Parameter, annotation: Any) -> None:
         field = parameter.default
         if is_pydantic_field(field):
+            require_supported_version("Field()")
             annotation = Annotated[annotation, field]
             if field.is_required():
                 parameter = parameter.replace(default=Parameter.empty)
