@@ -2,7 +2,7 @@
 
 import socket
 from contextlib import suppress
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import trio
 from cyclopts import App
@@ -16,7 +16,7 @@ from barnacle_trio.strategies._spec import KINDS
 # Seconds to wait for the local port mapper. If none is running, the query fails immediately.
 PORT_MAPPER_TIMEOUT = 2.0
 
-Shell: TypeAlias = Literal["bash", "zsh", "fish"]
+Shell = Literal["bash", "zsh", "fish"]
 
 # What follows the generated script. It refers to that script's function by name.
 _EPILOGUES: dict[Shell, str] = {
