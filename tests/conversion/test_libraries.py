@@ -9,6 +9,7 @@ import pydantic
 import pytest
 
 from barnacle_trio import register_conversion, to_term
+from tests.conversion.test_nested_secrets import refusal
 from tests.conversion.values import (
     annotation_error,
     assert_arrives,
@@ -87,6 +88,12 @@ def test_sqlmodel_arrives(style):
         points: int = sqlmodel.Field(default=0, alias="Points")
 
     assert_arrives(Customer(name="Ann", Points=2), Customer, style)
+
+
+def test_error_about_a_row_shows_the_names_of_its_fields(shop):
+    _, basket_class, _ = shop
+    message = refusal(basket_class(owner="Ann"), basket_class, lambda _: "the owner is unknown")
+    assert message.endswith("the owner is unknown")
 
 
 def test_row_arrives_without_its_relationships(shop):

@@ -5,8 +5,14 @@ import re
 from importlib.util import find_spec
 from pathlib import Path
 
+import pytest
+import trio
+
 import barnacle_trio
 from barnacle_trio._base import workarounds
+from barnacle_trio._base.background import unwrap_exit
+from barnacle_trio._base.workarounds.interrupts import is_raised_by_trio
+from barnacle_trio._execution.disposable_task import run_in_disposable_task
 
 PACKAGE = Path(barnacle_trio.__file__).parent
 ROOT = Path(__file__).parents[2]
@@ -39,6 +45,23 @@ def test_modules_that_strings_name_exist():
     ]
     assert names
     assert [(path, name) for path, name in names if not is_module(name)] == []
+
+
+async def raise_ctrl_c_in_group():
+    """Raise a group with an interrupt whose traceback has only Trio's frames."""
+    with pytest.raises(ValueError, match="negative") as caught:
+        await trio.sleep(-1)
+    raise BaseExceptionGroup("", [KeyboardInterrupt().with_traceback(caught.tb.tb_next)])
+
+
+async def test_ctrl_c_is_recognized_after_the_library_has_raised_it_again():
+    with pytest.raises(KeyboardInterrupt) as caught, unwrap_exit("the test"):
+        await raise_ctrl_c_in_group()
+    assert is_raised_by_trio(caught.tb)
+
+    with pytest.raises(KeyboardInterrupt) as caught:
+        await run_in_disposable_task(raise_ctrl_c_in_group)
+    assert is_raised_by_trio(caught.tb)
 
 
 def test_tests_in_the_list_of_guesses_exist():

@@ -42,7 +42,7 @@ In the conversion of values:
     The module and the bases of freezegun's classes.
 `_conversion/generics.py` - tests/conversion/test_type_arguments.py
     The keys of ``__pydantic_generic_metadata__``, which other files of that folder read too.
-`_conversion/hints.py` - tests/conversion/test_aliases.py
+`_conversion/hints.py` - tests/conversion/test_type_arguments.py
     The name of pydantic's ``PydanticRecursiveRef``.
 `_conversion/pydantic_classes.py` - tests/conversion/test_records.py
     The structure of pydantic's core schemas; SQLModel's ``__sqlmodel_relationships__``.
