@@ -25,8 +25,8 @@ from .propagation import apply_context
 from .results import explain_result_error
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
 
-Handler = Callable[[Any], Any]
-Around = Callable[[], AbstractContextManager[object]]
+type Handler = Callable[[Any], Any]
+type Around = Callable[[], AbstractContextManager[object]]
 
 
 class Invoker:
