@@ -52,19 +52,6 @@ def add_no_loop_advice(error: BaseException, function: object, *, has_asyncio: b
     )
 
 
-def needs_async_def(function: object, error: BaseException) -> RuntimeError:
-    """Return the error for a function that used the event loop from its thread."""
-    alternative = "or use trio.from_thread; to call remote functions, use blocking.current_client()"
-    if _is_from_asyncio(error):
-        alternative = "and wrap it in aio.in_asyncio"
-    advice = RuntimeError(
-        f"{function_name(function)} runs in a thread because it is not async, but it used the "
-        f"event loop ({error}): define it with `async def`, {alternative}"
-    )
-    advice.__cause__ = error
-    return advice
-
-
 def add_thread_advice(error: BaseException) -> None:
     """Add a note with advice to an error, if a plain function seems to have used a node wrongly."""
     match error.args:
