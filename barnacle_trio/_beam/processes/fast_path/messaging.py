@@ -1,6 +1,6 @@
 """Fast paths for sending messages, and for calls to gen_servers and their replies."""
 
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 import trio
 
@@ -142,6 +142,7 @@ class FastMessaging(Messaging):
                 self._routes[key] = route
         return route
 
+    @override
     async def send(self, dest: Dest, term: Any, is_tracked: bool = True) -> None:
         self._sent += 1
         if self._sent % SEND_BATCH_SIZE:
@@ -152,6 +153,7 @@ class FastMessaging(Messaging):
         if not self._try_send(dest, term, is_tracked):
             await super().send(dest, term, is_tracked)
 
+    @override
     def send_nowait(self, dest: Dest, term: Any, is_tracked: bool = True) -> None:
         if not self._try_send(dest, term, is_tracked):
             super().send_nowait(dest, term, is_tracked)
@@ -176,6 +178,7 @@ class FastMessaging(Messaging):
             connection.has_unprobed_messages = True
         return True
 
+    @override
     def start_call(self, dest: Dest, request: Any) -> GenCall | None:
         route = self._route(dest)
         connection = self._signals.get(route.peer)
@@ -198,6 +201,7 @@ class FastMessaging(Messaging):
         connection.writer.sent_messages += 1  # The connection counted the two frames as one.
         return call
 
+    @override
     def _demonitor(self, call: GenCall) -> None:
         # A deferred frame may wait for the periodic connection check to flush it. That check skips
         # connections within this OS process, so they take the slow path.
@@ -211,6 +215,7 @@ class FastMessaging(Messaging):
 
         super()._demonitor(call)
 
+    @override
     async def reply(
         self,
         sender: Pid,

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._beam.processes import table
@@ -21,6 +21,7 @@ class FastTable(table.ProcessTable):
         # Maps an encoded pid to a callback that creates its process.
         self.deferred: dict[bytes, Callable[[], object]] = {}
 
+    @override
     def find(self, target: Pid | Atom) -> table.ProcessEntry | None:
         if target.wire in self.deferred:
             self.deferred[target.wire]()
@@ -30,6 +31,7 @@ class FastTable(table.ProcessTable):
 class FastMonitors(Monitors):
     """Sends monitor exit signals to other nodes without decoding the pids and references."""
 
+    @override
     def _send_monitor_exit(self, key: table.WatchKey, target: bytes, reason: Any) -> None:
         node = watcher_node(key)
         connection = self._signals.get(node)  # type: ignore[arg-type]  # a str equals its NodeName
@@ -65,6 +67,7 @@ class FastRouter(Router):
 
     _processes: FastProcesses
 
+    @override
     def on_data(self, connection: Connection, data: bytes) -> int:
         self._processes.reading_from = connection.peer.name
         consumed_bytes, message_count = take_frames(

@@ -1,6 +1,6 @@
 """The fast path for calling a function on another node."""
 
-from typing import Any
+from typing import Any, override
 
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.processes.rpc import ERPC, EXECUTE_CALL, MONITOR, RpcCall, RpcClient
@@ -26,6 +26,7 @@ class FastRpcClient(RpcClient):
             pid.wire + group_leader.wire + encoded(ERPC_FUNCTION) + encoded(ERPC_OPTIONS)
         )
 
+    @override
     def start_call_nowait(self, node: str, arguments: list[Any]) -> RpcCall | None:
         connection = self._signals.get(node)  # type: ignore[arg-type]  # a str equals its NodeName
         if connection is None or not connection.capabilities.supports_fragments:

@@ -1,6 +1,6 @@
 """The fast path for messages from one pid to another, such as those of the job protocol."""
 
-from typing import Any
+from typing import Any, override
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.processes.signals import Signals
@@ -17,6 +17,7 @@ class FastSignals(Signals):
         # By the encoded sender, the encoded receiver and the distribution flags.
         self._prefixes: dict[tuple[bytes, bytes, int], bytes] = {}
 
+    @override
     def try_send(self, peer: NodeName, message: control.Message, is_tracked: bool = False) -> bool:
         connection = self.get(peer)
         if connection is not None and type(message) is control.Send and message.sender is not None:
