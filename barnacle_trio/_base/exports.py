@@ -34,9 +34,10 @@ def _set_module(value: object, package: str) -> None:
 
 def _bind_annotations(cls: type, module: str) -> None:
     """Keep `typing.get_type_hints` working, which would look up names in ``cls.__module__``."""
-    annotations = cls.__annotations__
-    for name, annotation in annotations.items():
-        source = annotation.__forward_arg__ if isinstance(annotation, ForwardRef) else annotation
+    # Only the future import stores strings there. Deferred annotations know their module, and may
+    # name a class that a loading module has not defined yet, so they must not be evaluated.
+    annotations = vars(cls).get("__annotations__", {})
+    for name, source in annotations.items():
         if isinstance(source, str):
             annotations[name] = ForwardRef(source, module=module, is_class=True)
 
