@@ -1,6 +1,6 @@
 """Dataclasses, attrs classes, pydantic models, `TypedDict` and `NamedTuple`."""
 
-from __future__ import annotations
+from __future__ import annotations  # So that these classes test annotations that are strings.
 
 from collections import namedtuple
 from dataclasses import KW_ONLY, InitVar, dataclass, field, make_dataclass

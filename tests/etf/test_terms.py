@@ -1,7 +1,5 @@
 """The Python classes for terms, and values that cannot be encoded."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import enum

@@ -1,7 +1,5 @@
 """Find the Erlang runtimes that the tests use."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

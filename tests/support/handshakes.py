@@ -1,7 +1,5 @@
 """Hand-built handshake messages, and drivers that run either side without a network."""
 
-from __future__ import annotations
-
 import struct
 import types
 from dataclasses import dataclass

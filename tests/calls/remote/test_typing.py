@@ -1,4 +1,4 @@
-"""mypy and pyright infer the arguments and results of remote functions."""
+"""mypy and pyright infer the arguments and results of remote functions, and the right variance."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ import pytest
 from tests.support.process import ROOT
 from tests.support.programs import skip_unless_ci
 
-PROGRAM = Path(__file__).with_name("typed_program.py")
+PROGRAMS = [Path(__file__).with_name("typed_program.py"), ROOT / "tests/project/variance.py"]
 OPTIONS = {
     "mypy": ["--strict", "--follow-imports=silent", "--cache-dir=cache"],
     "basedpyright": ["--level=error", f"--pythonpath={sys.executable}"],
@@ -20,11 +20,12 @@ OPTIONS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("checker", OPTIONS)
-def test_only_the_marked_lines_are_reported(checker, tmp_path, monkeypatch):
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: path.stem)
+def test_only_the_marked_lines_are_reported(checker, program, tmp_path, monkeypatch):
     if find_spec(checker) is None:
         skip_unless_ci(f"needs {checker}: pip install '.[dev]'")
 
-    source = PROGRAM.read_text(encoding="utf-8")
+    source = program.read_text(encoding="utf-8")
     (tmp_path / "program.py").write_text(source, encoding="utf-8")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     command = [sys.executable, "-m", checker, *OPTIONS[checker], "program.py"]

@@ -1,7 +1,5 @@
 """The invariants that concern the whole cluster: no idle slots, no leaks, and no lost slots."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

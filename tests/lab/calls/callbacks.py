@@ -5,8 +5,6 @@ and no other worker can run that, the drain and the callback wait for each other
 period is longer than the whole run, so that any other drain that is stuck counts as a hang.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

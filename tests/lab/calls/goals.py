@@ -1,7 +1,5 @@
 """Plans that each put one promise about healing to the test, and the checks of their results."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The record of all calls and faults, with the invariants for a call's starts and its outcome."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

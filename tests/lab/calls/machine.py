@@ -1,7 +1,5 @@
 """One life of a node, with the functions that it serves and the calls that it makes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """A network in memory that has latency and limited buffers, and that can fail."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 

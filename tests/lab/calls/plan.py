@@ -1,7 +1,5 @@
 """Turns a seed into a `Plan`: a cluster, its calls and its faults."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, replace

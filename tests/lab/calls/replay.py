@@ -1,7 +1,5 @@
 """Runs seeds reproducibly, and shrinks the plans that fail. `run_seeds` starts this program."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Runs a plan: starts the nodes, makes the calls and injects the faults."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 

@@ -7,8 +7,6 @@ Every line has the figures of the nodes, and in parentheses those of the ideal q
 judge any change to the rules in ``barnacle_trio/_calls/jobs``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """The shapes: a grid of every kind of call, and single situations."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import replace

@@ -6,8 +6,6 @@ run time is left, and cancels a running call at its timeout. It also knows which
 and gives them no calls.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """What a shape of load consists of."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs the calls of a shape on real nodes, which are connected in memory."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, contextmanager, nullcontext
