@@ -386,7 +386,7 @@ async def test_control_characters_stay_text(write_modules, tmp_path):
 
 REPORT_IMPORTS = """
     import sys
-    from barnacle_trio._node import watchdog
+    from barnacle_trio._node.monitoring import watchdog
 
     def report(event, arguments):
         if event == "import" and watchdog._monitors:

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import custom_transport, open_barnacle, open_node
-from barnacle_trio._base.errors import ConfigurationError, ProcessDown
+from barnacle_trio._base.errors import ConfigurationError, DiscoveryError, ProcessDown
 from barnacle_trio.etf import Atom, decode
 from barnacle_trio.testing import HANG, ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import Leaving, settle
@@ -55,7 +55,7 @@ async def test_remote_control_calls(erlang, epmd_port, monkeypatch):
         assert (await call("resume"), barnacle.status().state) == (OK, "running")
         for unknown in ("dance", "{refresh, 7}"):
             assert await call(unknown) == (ERROR, Atom("unknown_request"))
-        strategy.answer = OSError("no route")
+        strategy.answer = DiscoveryError("no route")
         assert await call("refresh") == (ERROR, b"no route")
         ok, status = await call("status")
         assert status[Atom("last_error")] == b"no route"
