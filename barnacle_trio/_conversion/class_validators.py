@@ -11,7 +11,7 @@ from typing import Any
 
 from barnacle_trio._base.errors import ConfigurationError
 from .hints import class_of, imported_class, is_typed_dict, name_of
-from .pydantic_classes import is_pydantic_dataclass
+from .pydantic_classes import is_pydantic_dataclass, require_supported_version
 
 _VALIDATOR_GROUPS = ("field_validators", "model_validators", "validators", "root_validators")
 
@@ -47,6 +47,7 @@ def validating_constructor(annotation: Any) -> Callable[[dict[str, Any]], Any]:
     Raises:
       ConfigurationError: pydantic does not support the class.
     """
+    require_supported_version(f"the validator of {name_of(annotation)}")
     from pydantic import ConfigDict, TypeAdapter
 
     # Pydantic accepts a configuration only for a type around the class, which then inherits it.
