@@ -329,7 +329,7 @@ def add_advice(error: BaseException, advice: str) -> None:
     The first advice wins, because it was given closest to where the exception was raised.
     """
     if _advice_of(error) is None:
-        with suppress(AttributeError, TypeError):  # It is frozen, or its notes are not a list.
+        with suppress(Exception):  # It may be frozen, or have a `__getattr__` that raises anything.
             error.add_note(_ADVICE_PREFIX + advice)
 
 

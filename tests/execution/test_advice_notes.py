@@ -130,14 +130,21 @@ async def test_notes_of_the_program_stay_at_the_worker():
     assert "token is" not in caught.value.message
 
 
-async def test_frozen_exception_arrives_without_advice():
-    @dataclass(frozen=True)
-    class FrozenError(RuntimeError):
-        text: str
+@dataclass(frozen=True)
+class FrozenError(RuntimeError):
+    text: str
 
+
+class ResponseError(RuntimeError):
+    def __getattr__(self, name):
+        return {"status": 500}[name]
+
+
+@pytest.mark.parametrize("cls", [FrozenError, ResponseError])
+async def test_exception_that_refuses_a_note_arrives_without_advice(cls):
     @remote
     def fail() -> None:
-        raise FrozenError(NO_TRIO)
+        raise cls(NO_TRIO)
 
     async with open_cluster(fail) as (caller, _):
         with pytest.raises(RemoteError) as caught:
