@@ -15,9 +15,8 @@ logger = logging.getLogger("barnacle_trio.barnacle")
 # Seconds between the end of a drain and raising an error in the tasks that are still waiting. The
 # delay gives the program time to cancel those tasks first.
 DRAIN_CANCEL_DELAY = 0.2
-# The delay also lasts at least this many passes of the event loop. `Barnacle.drain` needs fewer
-# than half of them to return, and the rest are a margin for the program.
-DRAIN_CANCEL_PASSES = 20
+# Passes of the event loop in which a program's cancellation reaches all its tasks.
+CANCELLATION_PASSES = 20
 
 # A Trio task, and the asyncio task for which it runs an operation. Child tasks inherit the pair.
 proxied_task: ContextVar[tuple[trio.lowlevel.Task, object] | None] = ContextVar(
@@ -37,13 +36,14 @@ def is_cancelled_asyncio_task(task: Any) -> bool:
     return not isinstance(task, trio.lowlevel.Task) and task.cancelling() > 0
 
 
-async def let_drain_return() -> None:
-    """Yield to the event loop often enough for the caller of a finished drain to cancel its tasks.
+async def let_cancellations_spread() -> None:
+    """Yield to the event loop often enough for the program to cancel its own tasks.
 
-    `Barnacle.drain` needs several passes of the event loop to return. If each pass is slow, they
-    outlast `DRAIN_CANCEL_DELAY`, so this counts passes instead of seconds.
+    No event reports that: the program may first leave a few blocks, and asyncio passes a
+    cancellation on to one level of tasks in each pass. Seconds are no measure on a slow event loop.
+    Never use this to order the steps of this library, which have events.
     """
-    for _ in range(DRAIN_CANCEL_PASSES):
+    for _ in range(CANCELLATION_PASSES):
         await trio.lowlevel.checkpoint()
 
 

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_drain_return
+from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_cancellations_spread
 from barnacle_trio._beam.owners.asyncio_cleanup import POLL_INTERVAL
 from ._guest import GuestRun
 
@@ -29,7 +29,7 @@ async def enter_scope(
         with scope:
             await trio.sleep_forever()
         if is_nested:
-            await let_drain_return()  # The outer cancellation may have to pass through task groups.
+            await let_cancellations_spread()  # The outer one may have to pass through task groups.
             while is_cancelled_asyncio_task(task):  # noqa: ASYNC110 - asyncio has no event for it
                 await trio.sleep(POLL_INTERVAL)
         if is_open:

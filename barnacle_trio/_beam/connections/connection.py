@@ -189,14 +189,10 @@ class Connection:
         return is_idle and (self.capabilities.is_beam or self.has_unconfirmed_burst)
 
     @property
-    def is_in_memory(self) -> bool:
-        return self._socket is None
-
-    @property
     def reports_acknowledgements(self) -> bool:
         """Whether this system can tell which of the written data the peer's host has."""
         # The peer has acknowledged the handshake, so 0 means that the counter is not implemented.
-        return self.is_in_memory or bool(acked_bytes(self.stream))
+        return self._socket is None or bool(acked_bytes(self.stream))
 
     @property
     def sent_after_peer_closed(self) -> bool:

@@ -91,6 +91,10 @@ class Network(Protocol):
         """
         ...
 
+    async def wait_for_cut(self, name: NodeName) -> None:
+        """Return when the link to a peer is known to be cut. Only a simulated network knows it."""
+        ...
+
     def forget(self, name: NodeName) -> None:
         """Discard the cached location of a peer, because the peer was not found there."""
         ...

@@ -348,7 +348,7 @@ class ConnectionManager:
             connection.detector.answers_probes = True
 
         self.peers.add(connection)
-        if self.phase.is_draining:
+        if self.phase.handing_over.is_set():
             self._send_drain_notice(connection)
         if dialled:
             self._probe(connection)
@@ -384,7 +384,7 @@ class ConnectionManager:
                 self.kernel.forget(connection.probe)
 
     def announce_drain(self) -> None:
-        """Notify the peers that this node will leave by itself, so that they do not prune it."""
+        """Notify the peers that this node will leave, so that they neither prune nor list it."""
         for connection in self.peers:
             self._send_drain_notice(connection)
 

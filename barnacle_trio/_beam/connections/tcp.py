@@ -315,6 +315,9 @@ class TcpNetwork:
             return False
         return not {remote_host, *WILDCARD_ADDRESSES}.isdisjoint(self._addresses)
 
+    async def wait_for_cut(self, name: NodeName) -> None:
+        await trio.sleep_forever()
+
     def forget(self, name: NodeName) -> None:
         self._port_cache.pop(name, None)
 

@@ -375,6 +375,7 @@ class TlsNetwork:
         self.certificates = cache
         self._handshake_timeout = handshake_timeout
         self.withdraw = inner.withdraw
+        self.wait_for_cut = inner.wait_for_cut
         self.forget = inner.forget
         self.mark_draining = inner.mark_draining
         self.stop_listening = inner.stop_listening

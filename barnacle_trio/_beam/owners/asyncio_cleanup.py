@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import trio
 
-from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_drain_return
+from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_cancellations_spread
 
 # Seconds between two checks of the cancelled tasks. asyncio does not report that a cancellation was
 # withdrawn, as it is when the block catches its own timeout.
@@ -30,7 +30,7 @@ async def cancel_once(task_by_scope: Mapping[trio.CancelScope, object], reason: 
         for scope, task in remaining:
             if trio.current_time() < stagger_until:
                 # The block that was cancelled last may have a task group, which cancels this task.
-                await let_drain_return()
+                await let_cancellations_spread()
             if not is_cancelled_asyncio_task(task):
                 scope.cancel(reason)
         await trio.sleep(POLL_INTERVAL)

@@ -105,7 +105,6 @@ class ExclusiveWork:
         # True once the node is leaving. New work is then cancelled immediately.
         self.stopped = False
         self.was_used = False
-        self.node_closed = phase.closed
         self._phase = phase
         self._task_by_scope: dict[trio.CancelScope, object] = {}
         self._scope_counts: Counter[object] = Counter()  # for each task that has a scope

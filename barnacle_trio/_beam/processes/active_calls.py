@@ -5,6 +5,8 @@ from contextlib import contextmanager
 
 import trio
 
+from barnacle_trio._base.phase import Phase
+
 
 class ActiveCalls:
     """The number of incoming calls that are running or queued. ``len()`` returns it.
@@ -12,12 +14,12 @@ class ActiveCalls:
     Each server keeps its own count and registers a function that returns it.
     """
 
-    def __init__(self, local: str) -> None:
+    def __init__(self, local: str, phase: Phase) -> None:
         self._local = local
+        self._phase = phase
         self._counters: dict[Callable[[], int], None] = {}
         self._progress: trio.Event | None = None  # Exists only once `wait_done` has to wait.
         self.refusing = False  # Whether new calls from peers are refused.
-        self.drain_started = trio.Event()  # Once set, long-running work goes to other nodes.
         self.drain_callbacks: dict[Callable[[], object], None] = {}  # Called by `start_drain`.
 
     def __len__(self) -> int:
@@ -39,7 +41,7 @@ class ActiveCalls:
 
     def start_drain(self) -> None:
         """Tell the servers that the node is leaving, while they can still reach their callers."""
-        self.drain_started.set()
+        self._phase.handing_over.set()
         for callback in tuple(self.drain_callbacks):
             callback()
 

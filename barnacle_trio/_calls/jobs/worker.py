@@ -174,6 +174,7 @@ class JobWorker:
         self._options = options
         self._processes = processes
         self._work = processes.work
+        self._phase = processes.phase
         self._limits = protocol.payload_limits(processes.signals.limits)
 
         def encode_result(result: Any) -> protocol.Payload:
@@ -350,7 +351,7 @@ class JobWorker:
         self._is_stepping = True
         try:
             now = trio.current_time()
-            if self._work.drain_started.is_set() and not self._is_draining:
+            if self._phase.handing_over.is_set() and not self._is_draining:
                 self._start_drain()
             for message in self._endpoint.take_messages():
                 self._handle_message(message, now)

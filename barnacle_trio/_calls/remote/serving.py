@@ -45,7 +45,7 @@ class FunctionServer:
         host.processes.work.drain_callbacks[self._announce_if_draining] = None
 
     def _announce_if_draining(self) -> None:
-        if self._names and self._host.processes.work.drain_started.is_set():
+        if self._names and self._host.processes.phase.handing_over.is_set():
             announce_drain(self._host)
 
     @trio.lowlevel.enable_ki_protection

@@ -7,7 +7,7 @@ from .directory import group_of
 from .function import definition_of
 from .host import Host
 
-# A draining worker stays in its function's groups, because it still takes its own node's calls.
+# Only nodes of version 2.0.0 read this group. Later ones use the drain notice of the connection.
 DRAINING_GROUP = (Atom("barnacle_jobs"), Atom("draining"))
 
 
@@ -19,12 +19,14 @@ async def find_workers(host: Host, function: object) -> list[NodeName]:
     await host.joining.wait()
     await scope.wait_for_discovery()
 
-    serving = {pid.node for pid in scope.counts(group)}
-    draining = {pid.node for pid in scope.counts(DRAINING_GROUP)}
-    return sorted(NodeName(node.name) for node in serving - draining)
+    # A draining worker stays in its function's groups, because it still takes its own node's calls.
+    serving = {NodeName(pid.node.name) for pid in scope.counts(group)}
+    if host.processes.phase.handing_over.is_set():
+        serving.discard(host.name)
+    return sorted(name for name in serving if not host.peers.is_draining(name))
 
 
 def announce_drain(host: Host) -> None:
-    """Tell all peers that this node is draining."""
+    """Tell the peers of version 2.0.0 that this node is draining."""
     scope = host.groups.scope(SCOPE)
     scope.join(scope.pid, DRAINING_GROUP)

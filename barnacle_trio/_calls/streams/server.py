@@ -144,6 +144,7 @@ class StreamServer:
         self._limits = processes.signals.limits
         self._monitors = processes.monitors
         self._work = messaging.work
+        self._phase = processes.phase
 
         self._process: Process
         self._is_in_group = False
@@ -176,7 +177,7 @@ class StreamServer:
     async def started(self, process: Process) -> None:
         self.close()  # After a restart, the readers of the previous process are gone.
         self._process = process
-        if self._work.drain_started.is_set():
+        if self._phase.handing_over.is_set():
             process.join_group(GROUP_SCOPE, self._draining_group)
         else:
             process.join_group(GROUP_SCOPE, self._group)
@@ -209,7 +210,7 @@ class StreamServer:
             self._close_stream(self._refs_by_monitor[message.ref])
 
     async def _leave_group_on_drain(self) -> None:
-        await self._work.drain_started.wait()
+        await self._phase.handing_over.wait()
         if self._is_in_group:
             with suppress(trio.ClosedResourceError):  # The process is between two restarts.
                 self._process.join_group(GROUP_SCOPE, self._draining_group)
@@ -219,7 +220,7 @@ class StreamServer:
         """React to a batch of items that is about to be sent to a reader."""
 
     def _report_load(self) -> int:
-        if self._work.drain_started.is_set():
+        if self._phase.handing_over.is_set():
             return MAX_STREAMS + 1  # Readers choose the server with the lowest number.
 
         self._last_count_request_at = trio.current_time()
@@ -229,7 +230,7 @@ class StreamServer:
         """Return the reason to refuse a new stream, if there is one."""
         pid = self._process.pid
         is_expected = trio.current_time() <= self._last_count_request_at + OPEN_AFTER_COUNT_TIMEOUT
-        if self._work.drain_started.is_set() and reader.node != pid.node and not is_expected:
+        if self._phase.handing_over.is_set() and reader.node != pid.node and not is_expected:
             return DRAINING
 
         if self._is_full():

@@ -48,8 +48,9 @@ from barnacle_trio._base.events import (
 from barnacle_trio._base.formatting import safe_repr, shorten
 from barnacle_trio._base.home_thread import HomeThread
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.task_context import is_serving_peer
-from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_drain_return
+from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_cancellations_spread
 from barnacle_trio._base.validation import check_count, check_seconds, is_number
 from barnacle_trio._base.values import AsyncValue
 from barnacle_trio._core.strategy import TRANSPORT, ServedStrategy
@@ -119,10 +120,9 @@ class Barnacle(Stoppable):
         self._poller_stopped = trio.Event()
         self._poller_stopped.set()
         self._ended = trio.Event()
-        # Only a `Node` reports that it has closed. For other transports, this is never set.
-        self._has_node = hooks.closed is not None
-        self._node_closed = trio.Event() if hooks.closed is None else hooks.closed
-        self._departure = Departure(config, hooks.withdrawals, self._node_closed)
+        self._has_node = hooks.phase is not None
+        self._phase = hooks.phase or Phase()  # Only a `Node` reports that it has closed.
+        self._departure = Departure(config, hooks.withdrawals, self._phase)
         self._is_supervised = trio.Event()
         # The scope of each waiting caller, and whether that caller is serving a call from a peer.
         self._waiters: dict[trio.CancelScope, bool] = {}
@@ -254,7 +254,7 @@ class Barnacle(Stoppable):
             ) from error
 
     async def _watch_node(self) -> None:
-        await self._node_closed.wait()
+        await self._phase.wait_closed()
         for scope in self._waiters:
             scope.cancel("the node has left the cluster")
 
@@ -419,13 +419,14 @@ class Barnacle(Stoppable):
         """
         self._thread.check()
         check_seconds("grace", grace, allow_zero=True, finite=self._has_node)
-        async with self._drain_lock:
-            if not self._is_leaving:
-                self._check_open()
-                self._start_drain()
-            if not self._has_left:
-                await self._leave(grace)
-        await self._ended.wait()
+        with self._phase.as_drain_caller():
+            async with self._drain_lock:
+                if not self._is_leaving:
+                    self._check_open()
+                    self._start_drain()
+                if not self._has_left:
+                    await self._leave(grace)
+            await self._ended.wait()
 
     async def wait_for_nodes(self, n: int, held_for: float = 0) -> frozenset[NodeName]:
         """Wait until at least ``n`` other nodes are connected, and return the connected nodes.
@@ -445,7 +446,7 @@ class Barnacle(Stoppable):
 
         await trio.lowlevel.checkpoint_if_cancelled()
         self._check_open()
-        if n > 0 and self._node_closed.is_set():
+        if n > 0 and self._phase.is_closed:
             raise self._closed_error()
 
         async with self._abort_on_close():
@@ -558,8 +559,9 @@ class Barnacle(Stoppable):
             finally:
                 del self._waiters[scope]
         if scope.cancelled_caught:
-            if self._has_left:  # On a slow event loop, the delay in `_close` is not enough.
-                await let_drain_return()
+            if self._has_left:  # The delay in `_close` can end before the drain has returned.
+                await self._phase.wait_for_drain_callers()
+                await let_cancellations_spread()
             raise self._closed_error()
 
     def _closed_error(self) -> trio.ClosedResourceError:

@@ -5,10 +5,9 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
-import trio
-
 from barnacle_trio._base.errors import PeerUnreachable
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._core.transport import unwrap_transport
 from barnacle_trio._status.tracker import Overview
 from .joining import Joining
@@ -31,7 +30,7 @@ class NodeHooks:
     """The attribute ``_hooks_`` of a `Node`. The defaults hold for all other transports."""
 
     overview: Overview  # All barnacles on a transport share it.
-    closed: trio.Event | None = None  # It is set once the node has drained or closed.
+    phase: Phase | None = None
     is_draining: Callable[[NodeName], bool] = lambda _peer: False
     joining: Joining = field(default_factory=Joining)
     withdrawals: Withdrawals = field(default_factory=Withdrawals)

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.user_code import log_cleanup_errors
 from barnacle_trio._core.keep_serving import keep_serving
 from barnacle_trio._core.strategy import TRANSPORT, LeavingStrategy, ServedStrategy, traits_of
@@ -43,12 +44,10 @@ class Departure:
     is a task of the node. If the barnacle ends first, the task runs until the strategy's goodbye.
     """
 
-    def __init__(
-        self, config: BarnacleConfig, withdrawals: Withdrawals, node_closed: trio.Event
-    ) -> None:
+    def __init__(self, config: BarnacleConfig, withdrawals: Withdrawals, phase: Phase) -> None:
         self._config = config
         self._withdrawals = withdrawals
-        self._node_closed = node_closed
+        self._phase = phase
         self._service_scope = trio.CancelScope()
         self._node_task_ended: trio.Event | None = None  # None unless the node runs the service.
         self._has_started_withdrawal = False
@@ -68,7 +67,7 @@ class Departure:
             finally:
                 ended.set()
 
-        node_nursery = None if self._node_closed.is_set() else self._withdrawals.nursery
+        node_nursery = None if self._phase.is_closed else self._withdrawals.nursery
         if node_nursery is not None and traits_of(self._config.strategy).announces:
             nursery = node_nursery
             self._node_task_ended = ended
@@ -107,7 +106,7 @@ class Departure:
     def _is_goodbye_due(self) -> bool:
         if self._has_started_withdrawal:
             return not self._has_withdrawn
-        return self._withdrawals.will_run and not self._node_closed.is_set()
+        return self._withdrawals.will_run and not self._phase.is_closed
 
     async def _withdraw_if_pending(self) -> None:
         if self._withdraw in self._withdrawals.pending:

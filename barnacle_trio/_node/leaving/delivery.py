@@ -28,6 +28,7 @@ from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import INITIAL_WINDOW_BYTES, Connection
 from barnacle_trio._beam.connections.peers import LINGER_TIMEOUT, ConnectionManager
+from .round_trips import RoundTrips, cancel_after
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -38,15 +39,14 @@ POLL_INTERVAL = 0.02
 # A script that blocks its event loop can send to a peer that has ended meanwhile. The node notices
 # that while the script leaves its inner blocks, for which it gets this many seconds.
 UNWINDING_SECONDS = 1.0
-# A reply on an in-memory network takes fewer passes of the event loop than this.
-IN_MEMORY_REPLY_PASSES = 50
 
 
 class Delivery:
     """The last messages of a node. Both a drain and the end of the node's block wait for them."""
 
-    def __init__(self, manager: ConnectionManager) -> None:
+    def __init__(self, manager: ConnectionManager, round_trips: RoundTrips) -> None:
         self._manager = manager
+        self._round_trips = round_trips
         self._is_drain = False
         self._connections: list[Connection] = []
         self._just_lost: set[NodeName] = set()
@@ -155,14 +155,12 @@ class Delivery:
 
     async def _ask_for_receipt(self, connection: Connection) -> bool:
         """Probe a peer, and return whether it has replied in time, and so has read everything."""
-        has_replied = False
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_when_closed, connection, nursery.cancel_scope)
-            nursery.start_soon(_cancel_when_overdue, connection, nursery.cancel_scope)
-            await self._manager.ping(connection)
-            has_replied = True
-            nursery.cancel_scope.cancel()
-        return has_replied
+        # Only a burst of messages is worth a long wait for a busy peer. But the probe would also
+        # wait behind the data of an abandoned call, which nobody needs any more.
+        is_behind_call = connection.waiting_bytes > INITIAL_WINDOW_BYTES
+        if _may_be_unsent(connection) or (connection.has_unconfirmed_burst and not is_behind_call):
+            return await self._round_trips.make(connection, STALL_TIMEOUT, is_brief=False)
+        return await self._round_trips.make(connection, LINGER_TIMEOUT)
 
     def _describe_loss(self) -> str | None:
         """Say which peers may have missed messages, if any. The connections must be closed."""
@@ -182,7 +180,7 @@ class Delivery:
         # them work with a mock clock that stands still.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cancel_when_confirmed, connection, nursery.cancel_scope)
-            nursery.start_soon(_cancel_when_closed, connection, nursery.cancel_scope)
+            nursery.start_soon(cancel_after, connection.closed.wait, nursery.cancel_scope)
             await _poll(connection)
             nursery.cancel_scope.cancel()
 
@@ -207,25 +205,6 @@ async def _run_for_each(
             async with trio.open_nursery() as nursery:
                 for connection in connections:
                     nursery.start_soon(function, connection)
-
-
-async def _cancel_when_overdue(connection: Connection, scope: trio.CancelScope) -> None:
-    """End the wait for a receipt. Only a burst of messages is worth a long wait for a busy peer."""
-    # The probe would also wait behind the data of an abandoned call, which nobody needs any more.
-    is_behind_call = connection.waiting_bytes > INITIAL_WINDOW_BYTES
-    if _may_be_unsent(connection) or (connection.has_unconfirmed_burst and not is_behind_call):
-        await trio.sleep(STALL_TIMEOUT)
-    elif connection.is_in_memory:  # A test may have cut the link, with a clock that stands still.
-        for _ in range(IN_MEMORY_REPLY_PASSES):
-            await trio.lowlevel.checkpoint()
-    else:
-        await trio.sleep(LINGER_TIMEOUT)
-    scope.cancel()
-
-
-async def _cancel_when_closed(connection: Connection, scope: trio.CancelScope) -> None:
-    await connection.closed.wait()
-    scope.cancel()
 
 
 async def _poll(connection: Connection) -> None:

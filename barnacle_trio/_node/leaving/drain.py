@@ -9,7 +9,7 @@ import trio
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.phase import Phase
-from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_drain_return
+from barnacle_trio._base.user_code import DRAIN_CANCEL_DELAY, let_cancellations_spread
 from barnacle_trio._beam.connections.accept import HandshakeServer
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._beam.connections.dial import Dialler
@@ -22,6 +22,7 @@ from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._status.tracker import Overview
 from .delivery import Delivery
+from .round_trips import RoundTrips
 from .signal_block import SignalBlock
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -31,6 +32,8 @@ logger = logging.getLogger("barnacle_trio.node")
 WITHDRAW_TIMEOUT = 3.0
 # Seconds that a busy peer gets to read the last replies, after `LINGER_TIMEOUT`. That makes 2 s.
 SLOW_READER_TIMEOUT = 1.7
+# Seconds to wait for calls that are on their way from a peer that does not answer a probe.
+ARRIVAL_TIMEOUT = 0.05
 MAX_LOGGED_CALLS = 10
 
 
@@ -42,6 +45,7 @@ class Drainable(Protocol):
     network: Network
     manager: ConnectionManager
     peers: PeerTable
+    round_trips: RoundTrips
     delivery: Delivery
     dialler: Dialler
     handshake_server: HandshakeServer
@@ -53,12 +57,6 @@ class Drainable(Protocol):
     signal_block: SignalBlock | None
 
     def close(self) -> None: ...
-
-
-def is_peer_draining(node: Drainable, peer: NodeName) -> bool:
-    """Return whether a connected peer has announced that it is draining."""
-    connection = node.peers.get(peer)
-    return connection is not None and connection.peer_is_draining
 
 
 class Drain:
@@ -116,7 +114,6 @@ class Drain:
     async def run(self) -> None:
         """Leave the cluster. This takes bounded time, and ends with all connections closed."""
         node = self._node
-        node.manager.announce_drain()
         self._calls.start_drain()
         node.dialler.cancel_dials()
         if node.cluster.may_own():
@@ -157,12 +154,18 @@ class Drain:
             self._done.set()
 
         node.phase.has_left = True
-        if node.signal_block is not None:  # The program cancels its other tasks after the block.
-            await node.signal_block.wait_for_end(self._cleanup_scope)
-        closes_at = trio.current_time() + DRAIN_CANCEL_DELAY
-        await let_drain_return()
-        await trio.sleep_until(closes_at)
+        await self._let_program_cancel_tasks()
         node.close()
+
+    async def _let_program_cancel_tasks(self) -> None:
+        """Wait before closing the node, which fails the tasks that still use it."""
+        if self._node.signal_block is not None:  # The program cancels them after the block.
+            await self._node.signal_block.wait_for_end(self._cleanup_scope)
+        await self._node.phase.wait_for_drain_callers()
+
+        closes_at = trio.current_time() + DRAIN_CANCEL_DELAY
+        await let_cancellations_spread()  # A slow event loop has few passes in that delay.
+        await trio.sleep_until(closes_at)
 
     def _stop_accepting(self) -> None:
         self._node.handshake_server.refuse()
@@ -233,10 +236,8 @@ class Drain:
         half of the grace period, and refused in the second, so that running calls can finish.
         """
         with trio.move_on_at(self._refuse_calls_at):
-            # A call that is still in a socket is not counted yet. It takes one pass of the event
-            # loop to read a small call, and another to wake its process.
-            await trio.lowlevel.checkpoint()
-            await trio.lowlevel.checkpoint()
+            # A call that is still in a socket is not counted yet.
+            await self._node.round_trips.make_all(ARRIVAL_TIMEOUT)
             await self._wait_until_idle()
             return
 

@@ -30,7 +30,7 @@ from barnacle_trio._base.stop_signals import REPEATED_SIGNAL_SECONDS
 from barnacle_trio._base.user_code import (
     DRAIN_CANCEL_DELAY,
     calling_task,
-    let_drain_return,
+    let_cancellations_spread,
     proxied_task,
 )
 from barnacle_trio._base.validation import check_seconds
@@ -199,7 +199,7 @@ class SignalBlock:
 
     async def _wait_for_drain(self) -> None:
         # The cancellation of an outer block must not replace an exception of this block's cleanup.
-        with trio.CancelScope(shield=self.is_nested):
+        with trio.CancelScope(shield=self.is_nested), self._runtime.phase.as_drain_caller():
             await self._drained.wait()
             # Without our handler, a repeat of the signal would kill the program.
             await trio.sleep_until(self._repeats_end_at)
@@ -334,7 +334,7 @@ class SignalBlock:
         calls must not fail before then, because the connections were closed.
         """
         self._release_servers()
-        await let_drain_return()
+        await let_cancellations_spread()
         with trio.move_on_after(DRAIN_CANCEL_DELAY):
             await self._block_ended.wait()
 

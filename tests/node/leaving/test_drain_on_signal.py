@@ -707,6 +707,20 @@ async def test_server_of_a_node_without_a_block_finishes_its_call(autojump_clock
     assert c.nodes.value | c.hidden_nodes.value == {B}, "only the program drains that node"
 
 
+async def test_server_of_a_node_without_a_block_is_not_listed(autojump_clock, a, b, c):
+    async def list_around_signal():
+        before = await b.workers(nap)
+        await trio.sleep(2)
+        return before, await b.workers(nap), await c.workers(nap)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(b.run, nap, 10)  # It keeps the server running after the signal.
+        async with stopping_during(list_around_signal) as outcome, a.drain_on_signal(GRACE):
+            await c.serve(nap)
+
+    assert outcome == [([C], [], [])]
+
+
 async def test_steady_calls_to_a_node_without_a_block_end_in_time(autojump_clock, a, b, c):
     outcomes = set()
 

@@ -344,3 +344,45 @@ async def test_slow_event_loop_leaves_time_to_cancel_waiting_tasks(
 
         await has_failed.wait()  # A task that is not cancelled still gets its error.
         nursery.cancel_scope.cancel()
+
+
+class SlowToStop:
+    """A strategy whose background task awaits ``clean_up`` when the barnacle ends."""
+
+    def __init__(self, clean_up):
+        self._clean_up = clean_up
+
+    async def __call__(self, _local):
+        return []
+
+    async def serve(self, _local, *, changed, task_status):
+        task_status.started()
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._clean_up()
+
+
+@pytest.mark.parametrize("kind", WAITING_TASKS)
+async def test_no_task_fails_before_a_slow_drain_has_returned(kind, single_node, autojump_clock):
+    strategy = SlowToStop(partial(trio.sleep, 1))
+    async with open_barnacle(strategy, single_node) as barnacle, trio.open_nursery() as nursery:
+        nursery.start_soon(WAITING_TASKS[kind], single_node, barnacle)
+        await trio.sleep(1)
+
+        await barnacle.drain(10)
+        assert nursery.child_tasks
+        nursery.cancel_scope.cancel()
+
+
+async def test_drain_ends_if_a_strategy_waits_for_the_node_to_close(single_node, autojump_clock):
+    async def receive_until_closed():
+        with pytest.raises(trio.ClosedResourceError):
+            await receive(single_node)
+
+    async with open_barnacle(SlowToStop(receive_until_closed), single_node) as barnacle:
+        await trio.sleep(1)
+        started_at = trio.current_time()
+        await barnacle.drain(10)
+        assert trio.current_time() - started_at < 3

@@ -7,6 +7,7 @@ import trio
 
 from barnacle_trio._base.errors import PeerUnreachable
 from barnacle_trio._beam.connections import peers
+from barnacle_trio._node.leaving.drain import ARRIVAL_TIMEOUT
 from tests.node.leaving.test_drain import BlockingServer
 from tests.support.process import WAIT_TIMEOUT, until
 
@@ -73,12 +74,12 @@ async def drain_and_send(node):
 @pytest.mark.parametrize(
     ("drain", "seconds"),
     [
-        (drain_with_much_grace, 2),
+        (drain_with_much_grace, ARRIVAL_TIMEOUT + 2),
         (drain_with_little_grace, 1),
         (drain_without_grace, 0.3),
         (drain_and_cancel, 1),
         (drain_and_hurry, 1),
-        (drain_and_send, 2),
+        (drain_and_send, ARRIVAL_TIMEOUT + 2),
     ],
 )
 async def test_wait_for_scripted_peer_that_never_reads(mock_clock, node, peer, drain, seconds):
