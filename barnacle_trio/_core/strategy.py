@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
-from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
 
 import trio
@@ -54,7 +54,7 @@ _VALIDATION_BATCH_SIZE = 5000  # names validated between checkpoints
 MAX_THREADS_PER_STRATEGY = 4  # Limits the threads that a hanging synchronous strategy ties up.
 
 
-Strategy: TypeAlias = Callable[[NodeName], Awaitable[Iterable[str]]]
+type Strategy = Callable[[NodeName], Awaitable[Iterable[str]]]
 """An async callable that discovers nodes. It is called with the local node's name.
 
 - Returning an iterable of node names is a complete result.

@@ -4,7 +4,7 @@ from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable, iscoroutine
-from typing import Any, Final, Literal, Protocol, TypeAlias, TypeGuard
+from typing import Any, Final, Literal, Protocol, TypeGuard
 
 import trio
 
@@ -45,7 +45,7 @@ class PeerDown:
     hidden: bool = False
 
 
-PeerChange: TypeAlias = PeerUp | PeerDown
+PeerChange = PeerUp | PeerDown
 """An event that a transport reports to its subscribers."""
 
 _SUBSCRIBER_ADVICE = (
@@ -178,8 +178,8 @@ def for_trio(transport: Transport) -> Transport:
     return transport if convert is None else convert(transport)
 
 
-PeerAction = Callable[[NodeName], Coroutine[Any, Any, None]]
-ListNodes = Callable[[], Coroutine[Any, Any, Iterable[str]]]
+type PeerAction = Callable[[NodeName], Coroutine[Any, Any, None]]
+type ListNodes = Callable[[], Coroutine[Any, Any, Iterable[str]]]
 
 
 class CustomTransport:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import trio
 
@@ -55,7 +55,7 @@ HUNG_STEP_SECONDS = 1.0
 HANDSHAKE_RECEIVE_SIZE = 4096  # bytes
 
 # The outcome of an attempt. ``error`` means, for example, that the other side is not a node.
-DialResult: TypeAlias = Literal["ok", "unreachable", "refused", "error"]
+DialResult = Literal["ok", "unreachable", "refused", "error"]
 
 
 class InvalidHostError(PeerUnreachable, ValueError):

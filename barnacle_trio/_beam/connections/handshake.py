@@ -13,7 +13,7 @@ verified.
 import re
 import struct
 from collections.abc import Awaitable, Callable
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from barnacle_trio._base.errors import (
     ConnectError,
@@ -49,7 +49,7 @@ _OTHER_PROTOCOLS = {
     b"SS": "SSH",
 }
 
-Status: TypeAlias = Literal["ok", "ok_simultaneous", "alive"]
+type Status = Literal["ok", "ok_simultaneous", "alive"]
 """The statuses that let a connecting node continue the handshake.
 
 ``ok_simultaneous`` means that we abandon our own attempt to dial that node. ``alive`` means that we

@@ -73,7 +73,7 @@ DEL_LOCK = Atom("del_lock")
 NO_REPLY = object()
 
 # Calls a function on another node. The arguments are node, module, function and argument tuple.
-RemoteCall = Callable[[str, str | Atom, str | Atom, Any], Awaitable[Any]]
+type RemoteCall = Callable[[str, str | Atom, str | Atom, Any], Awaitable[Any]]
 
 
 class NodeContext(NamedTuple):

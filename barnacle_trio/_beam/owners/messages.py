@@ -5,7 +5,7 @@ in the requester id of the names lock. *External* names belong to processes on C
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from barnacle_trio._base.errors import RemoteProtocolError
 from barnacle_trio._base.formatting import safe_repr
@@ -51,7 +51,7 @@ class NameDeletion(NamedTuple):
 
 # An encoded `NameEntry` without its registrar. The decoder never produces a bytearray, so a peer
 # cannot forge one.
-PackedEntry: TypeAlias = bytearray
+PackedEntry = bytearray
 
 type NameChange = NameEntry | NameDeletion | PackedEntry
 

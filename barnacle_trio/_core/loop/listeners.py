@@ -11,7 +11,7 @@ from barnacle_trio._base.events import Event, Missed, NodeDown, NodeUp, ShutDown
 from barnacle_trio._base.names import NodeName
 
 # The send end of a buffered memory channel, to which a barnacle sends its events.
-Listener = trio.MemorySendChannel[Event]
+type Listener = trio.MemorySendChannel[Event]
 
 
 @dataclass(slots=True, eq=False)

@@ -26,7 +26,7 @@ logger = logging.getLogger("barnacle_trio.barnacle")
 # Barnacle and libcluster take milliseconds, so an interval this long was probably copied from them.
 SUSPICIOUS_POLL_INTERVAL = 1000
 
-ListenerOption = trio.MemorySendChannel[Event] | Iterable[trio.MemorySendChannel[Event]] | None
+type ListenerOption = trio.MemorySendChannel[Event] | Iterable[trio.MemorySendChannel[Event]] | None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,7 @@ from barnacle_trio._base.names import NodeName
 from .peers import PeerRecord
 
 Prune = Literal["discovered", "all", "never"]
-PostponementCause = Literal["samples", "suspected_samples", "empty_answer", "max_prune"]
+type PostponementCause = Literal["samples", "suspected_samples", "empty_answer", "max_prune"]
 
 # After a sign that discovery lists only some of the nodes at a time, pruning stops for
 # `prune_after` multiplied by this factor.
