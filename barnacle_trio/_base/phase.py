@@ -13,9 +13,9 @@ DRAIN_RETURN_TIMEOUT = 2.0
 class Phase:
     """The life cycle of a node, which all its parts share.
 
-    A drain takes the steps below in their order; see `Drain.run`. No step is ever undone. A node
-    whose block ends without a drain is closed immediately. Most steps are plain attributes, because
-    every call and every message reads one.
+    A drain takes all the steps below; see `Drain.run`. No step is ever undone. A node whose block
+    ends without a drain is closed immediately. Most steps are plain attributes, because every call
+    and every message reads one.
     """
 
     def __init__(self) -> None:
@@ -24,6 +24,7 @@ class Phase:
         # drain, if its servers run in another node's block of `Node.drain_on_signal`.
         self.handing_over = trio.Event()
         self.is_delivering = False  # It waits for its last messages. Later ones may be lost.
+        self.is_disconnecting = False  # It wants no peer any more, and says goodbye.
         self.has_left = False  # It makes no more connections.
         self.is_closed = False  # Its operations raise `trio.ClosedResourceError`.
 

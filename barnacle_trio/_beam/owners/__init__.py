@@ -9,7 +9,8 @@ names          `names.py` has the interface, and serves guests; `member_names.py
                from the table in `name_table.py`
 members        `member.py` runs the merges that `merging.py` decides, with `messages.py`;
                `partitions.py` dials missing members, and prevents overlapping partitions
-singletons     `singletons.py` runs them; `candidates.py` and `singleton_crashes.py` report on them
+singletons     `singletons.py` runs them, and lets a standby take over; `candidates.py` and
+               `singleton_crashes.py` report on them
 after a pause  `missing_peers.py` makes the node wait for its peers before it owns anything
 on asyncio     `asyncio_cleanup.py` cancels an owner without interrupting its cleanup
 =============  ====================================================================================

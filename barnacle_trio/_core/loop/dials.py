@@ -344,7 +344,8 @@ class DialTasks:
         now = trio.current_time()
         matters = self._plan.dial_failed(name, error, now, silent=dial.is_silent(now))
         # The overview logs a refusal, because it changes the peer's condition.
-        if matters and not isinstance(error, HandshakeRefused) and not self._overview.is_leaving:
+        is_leaving = self._overview.phase.is_disconnecting
+        if matters and not isinstance(error, HandshakeRefused) and not is_leaving:
             self._log_failure_if_due(name, error, now)
         self._overview.update_peer(name)
 

@@ -20,7 +20,6 @@ from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._core.loop.withdrawals import Withdrawals
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.running import RunningCall
-from barnacle_trio._status.tracker import Overview
 from .delivery import Delivery
 from .round_trips import RoundTrips
 from .signal_block import SignalBlock
@@ -53,7 +52,6 @@ class Drainable(Protocol):
     executors: Executors
     cluster: ClusterServices
     withdrawals: Withdrawals
-    overview: Overview
     signal_block: SignalBlock | None
 
     def close(self) -> None: ...
@@ -136,7 +134,7 @@ class Drain:
                         flushing.start_soon(connection.writer.flush)
 
             self._stop_accepting()  # if the grace period was short
-            node.overview.is_leaving = True
+            node.phase.is_disconnecting = True
             node.cluster.work.cancel()
             if self._calls:
                 logger.warning("%s is leaving; unanswered calls: %d", node.name, len(self._calls))

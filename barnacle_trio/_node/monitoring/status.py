@@ -90,7 +90,9 @@ class StatusCollector:
         self._get_singleton_crashes = get_singleton_crashes
         self.program_crashes = program_crashes()
 
-        self.overview = Overview(self._identity.name, connection=self._peers.get)
+        self.overview = Overview(
+            self._identity.name, connection=self._peers.get, phase=manager.phase
+        )
         self.started = self.overview.journal.now()
         self._peer_updates: Iterator[None] = iter(())
         self._next_health_check = 0.0
