@@ -1,6 +1,6 @@
 """Whatever needs pydantic refuses a version before 2.12, and names the remedy."""
 
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Annotated
 
 import pydantic
@@ -18,9 +18,20 @@ def old_version(monkeypatch):
     monkeypatch.setattr(pydantic, "VERSION", "2.11.10")
 
 
+@dataclass
+class Validated:
+    count: int
+
+    @pydantic.field_validator("count")
+    @classmethod
+    def check(cls, count):
+        return count
+
+
 ANNOTATIONS = {
     "model": pydantic.create_model("Model"),
     "pydantic dataclass": pydantic.dataclasses.dataclass(make_dataclass("Row", [("count", int)])),
+    "validator": Validated,
     "field of a dataclass": make_dataclass("Row", [("count", int, pydantic.Field(5))]),
     "constraint": Annotated[int, Gt(2011)],  # Another test's constraint could be in the cache.
 }
