@@ -305,7 +305,7 @@ async def test_importing_function_is_named(caplog, tmp_path, monkeypatch):
 
 FIRST_STALL = """
 import sys
-from barnacle_trio._node import watchdog
+from barnacle_trio._node.monitoring import watchdog
 
 def block(depth):
     if depth:
