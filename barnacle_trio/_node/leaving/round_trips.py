@@ -39,11 +39,10 @@ class RoundTrips:
         return has_replied
 
     async def make_all(self, seconds: float) -> None:
-        """Probe the peers concurrently, except where the probe would wait behind queued data."""
+        """Probe all peers concurrently, and wait up to ``seconds`` for their replies."""
         async with trio.open_nursery() as nursery:
             for connection in self._manager.peers:
-                if not connection.waiting_bytes:
-                    nursery.start_soon(self.make, connection, seconds)
+                nursery.start_soon(self.make, connection, seconds)
 
 
 async def cancel_after(wait: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:

@@ -138,6 +138,20 @@ async def test_running_calls_can_finish(make_call, autojump_clock):
 
 
 @both_call_types
+async def test_call_on_its_way_is_answered(make_call, autojump_clock):
+    async with open_busy(make_call) as busy:
+        busy.server.release.set()
+        await wait_all_tasks_blocked()
+        busy.server.release = SimpleNamespace(wait=partial(trio.sleep, 1))
+
+        busy.call(2)
+        await trio.lowlevel.checkpoint()  # The call is sent, but has not arrived.
+        await busy.b.drain(10)
+        await wait_all_tasks_blocked()
+        assert busy.replies == [1, 2]
+
+
+@both_call_types
 async def test_stuck_calls_time_out(make_call, autojump_clock):
     async with open_busy(make_call) as busy:
         await busy.b.drain(4)
