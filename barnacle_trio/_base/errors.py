@@ -346,8 +346,13 @@ def message_with_advice(error: BaseException) -> str:
 
     This is for readers who get only a text, such as a remote caller or a log line.
     """
+    return append_advice(str(error), error)
+
+
+def append_advice(description: str, error: BaseException) -> str:
+    """Return a description of an error, followed by the note of `add_advice` if it has one."""
     advice = _advice_of(error)
-    return str(error) if advice is None else f"{error} ({advice})".lstrip()
+    return description if advice is None else f"{description} ({advice})".lstrip()
 
 
 def message_of(error: BaseException) -> str:

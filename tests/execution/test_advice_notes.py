@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from barnacle_trio import RemoteError, remote, run_once
+from barnacle_trio import DiscoveryError, RemoteError, open_barnacle, remote, run_once
 from barnacle_trio._base.errors import add_advice
 from tests.calls.remote.clients import in_each_client, worker  # noqa: F401 - a fixture
 from tests.calls.remote.shop import open_cluster, read
@@ -115,6 +115,16 @@ async def test_strategy_raises_its_own_error_with_one_note(nodes):
             await run_once(strategy, nodes[0])
         assert caught.value is error
     assert (error.args, len(error.__notes__)) == ((NO_TRIO,), 1)
+
+
+async def test_refresh_reports_the_advice_for_a_crashed_strategy(nodes):
+    def strategy(_name):
+        trio.current_time()
+
+    async with open_barnacle(strategy, nodes[0]) as barnacle:
+        with pytest.raises(DiscoveryError) as caught:
+            await barnacle.refresh()
+    assert "`async def`" in str(caught.value)
 
 
 async def test_notes_of_the_program_stay_at_the_worker():

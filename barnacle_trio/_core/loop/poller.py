@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from barnacle_trio._base.errors import DiscoveryError, copy_exception
+from barnacle_trio._base.errors import DiscoveryError, append_advice, copy_exception
 from barnacle_trio._base.events import Refreshed, RefreshFailed, RefreshResult, Restarted
 from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._core.strategy import (
@@ -215,7 +215,8 @@ class Poller:
             return
         except Exception as error:
             if request is not None:
-                crash = DiscoveryError(f"the strategy crashed: {safe_repr(error, 200)}")
+                description = append_advice(safe_repr(error, 200), error)
+                crash = DiscoveryError(f"the strategy crashed: {description}")
                 crash.__cause__ = error
                 request.finish(crash)
             raise
