@@ -9,6 +9,7 @@ background tasks. `runtime.py` creates the parts of a node and connects them, an
 `leaving/`     the drain, `Node.drain_on_signal`, and the delivery of the last messages
 `monitoring/`  the status, the metrics, and the watchdog for a blocked event loop
 `current.py`   `current_node`, which reads what `serving_node.py` records
+`options.py`   `DYNAMIC_NAME`
 `liveness.py`  `Node.ping` and `Node.wait_for_process`
 =============  ========================================================================
 """

@@ -64,18 +64,19 @@ async def test_drop_disturbs_neither_version(run_version, release, is_sender_rel
 MEASURE = """
 import sys, trio
 from barnacle_trio import ProcessDown, open_node, remote
-from barnacle_trio._calls.jobs import protocol
 
 @remote(name="measure")
 async def measure(data: bytes) -> int:
     return len(data)
 
-def decode(packed, limits, decode=protocol.decode_payload):
-    if protocol.packed_size(packed) > 100_000:
-        raise MemoryError
-    return decode(packed, limits)
-
 async def serve(name, cookie):
+    from barnacle_trio._calls.jobs import protocol
+
+    def decode(packed, limits, decode=protocol.decode_payload):
+        if protocol.packed_size(packed) > 100_000:
+            raise MemoryError
+        return decode(packed, limits)
+
     protocol.decode_payload = decode
     async with open_node(name, cookie=cookie) as node, trio.open_nursery() as nursery:
         await nursery.start(node.serve, measure)

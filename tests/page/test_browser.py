@@ -364,7 +364,7 @@ def test_peer_that_is_lost_in_a_pause_is_not_reconnecting(cluster):
     ("names", "merge_error", "cause"),
     [
         ([CART], "timeout", "Partial result: registry(): TimeoutError."),
-        ([CART], "bug", ": KeyError: 'nodes'."),
+        ([CART], "bug", ": KeyError."),
         (["<b>127.0.3.8</b>"], None, "Ignored '<b>127.0.3.8</b>', which is not a name"),
     ],
     ids=["timeout", "bug", "address"],

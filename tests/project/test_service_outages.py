@@ -37,11 +37,11 @@ async def fail_in_cleanup():
 PEER = """
 from barnacle_trio import remote
 
-@remote
+@remote(name="greet")
 def greet(name: str) -> str:
     return "greeted"
 
-@remote
+@remote(name="store")
 def store(reading: int) -> None:
     print("stored")
 """

@@ -13,10 +13,9 @@ import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import Enum
 from pathlib import Path
 from types import MappingProxyType
-from typing import Final, Self
+from typing import Self
 
 from barnacle_trio._base.anonymous_names import reserve_basename
 from barnacle_trio._base.errors import ConfigurationError
@@ -45,19 +44,6 @@ _IGNORED_KERNEL_PARAMETERS = frozenset({
 })  # fmt: skip
 """Kernel parameters that affect a BEAM node, but have no effect on a Python node."""
 _warned_parameters: set[str] = set()
-
-
-class DynamicName(Enum):
-    """The type of `DYNAMIC_NAME`."""
-
-    DYNAMIC_NAME = "DYNAMIC_NAME"
-
-    def __repr__(self) -> str:
-        return self.name
-
-
-DYNAMIC_NAME: Final = DynamicName.DYNAMIC_NAME
-"""Pass this to `open_node` as the name to get a random one, for short-lived programs."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,9 +17,10 @@ from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.net.sockets import is_literal, is_local, normalize_loopback
 from barnacle_trio._beam.connections.cookie import read_cookie_variable
+from barnacle_trio._node.options import DYNAMIC_NAME, DynamicName
 from .erl_flags import erl_flags
 from .name_variable import NAME_VARIABLE, name_from_environment
-from .options import DYNAMIC_NAME, DynamicName, NodeOptions
+from .options import NodeOptions
 from .tls_variables import CA_VARIABLE, CERT_VARIABLE, read_tls_variables
 
 if TYPE_CHECKING:
