@@ -344,7 +344,7 @@ def _advice_of(error: BaseException) -> str | None:
 def message_with_advice(error: BaseException) -> str:
     """Return ``str(error)``, followed by the note of `add_advice` if it has one.
 
-    This is for readers who get only a text, such as a remote caller or a log line.
+    This is for readers who get only a string, such as a remote caller or a log line.
     """
     return append_advice(str(error), error)
 

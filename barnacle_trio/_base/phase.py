@@ -1,4 +1,4 @@
-"""How far a node is on its way out of the cluster."""
+"""The life cycle of a node: how far it has got in leaving the cluster."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

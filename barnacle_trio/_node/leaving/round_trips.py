@@ -9,7 +9,7 @@ from functools import partial
 
 import trio
 
-from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.connection import INITIAL_WINDOW_BYTES, Connection
 from barnacle_trio._beam.connections.network import Network
 from barnacle_trio._beam.connections.peers import ConnectionManager
 
@@ -39,10 +39,13 @@ class RoundTrips:
         return has_replied
 
     async def make_all(self, seconds: float) -> None:
-        """Probe all peers concurrently, and wait up to ``seconds`` for their replies."""
+        """Probe the peers concurrently, and wait up to ``seconds`` for their replies."""
         async with trio.open_nursery() as nursery:
             for connection in self._manager.peers:
-                nursery.start_soon(self.make, connection, seconds)
+                # Behind a backlog, the probe would only give a sender time to lengthen it. A little
+                # queued data is normal, such as the notice of the drain.
+                if connection.waiting_bytes <= INITIAL_WINDOW_BYTES:
+                    nursery.start_soon(self.make, connection, seconds)
 
 
 async def cancel_after(wait: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
