@@ -41,7 +41,7 @@ class ActiveCalls:
 
     def start_drain(self) -> None:
         """Tell the servers that the node is leaving, while they can still reach their callers."""
-        self._phase.handing_over.set()
+        self._phase.start_handing_over()
         for callback in tuple(self.drain_callbacks):
             callback()
 
