@@ -86,7 +86,7 @@ def read_token_variable() -> str | None:
 
 
 def _check_token_format(token: object) -> None:
-    if not isinstance(token, str) or len(token) < MIN_TOKEN_LENGTH:
+    if not isinstance(token, str) or len(token.strip()) < MIN_TOKEN_LENGTH:
         raise ConfigurationError(
             f"token must be a string of at least {MIN_TOKEN_LENGTH} characters: "
             "use secrets.token_urlsafe()"
@@ -102,7 +102,8 @@ class PageAuth:
 
     def __init__(self, hosts: frozenset[str], token: str | None, port: int) -> None:
         self._hosts = hosts
-        self._token = None if token is None else token.encode()
+        # HTTP drops the spaces around a header's value, so they cannot be part of the token.
+        self._token = None if token is None else token.strip().encode()
         # Browsers share cookies between the ports of a host, so the name includes the port.
         self._cookie_name = f"barnacle_{port}"
 

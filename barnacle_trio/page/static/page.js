@@ -363,7 +363,7 @@ async function sendAction(action, parameters = {}) {
   $("action-result").textContent = action === "look" ? "Refreshing…" : "";
 
   const {node} = snapshot;
-  const body = JSON.stringify({action, node: node.name, creation: node.creation, ...parameters});
+  const body = JSON.stringify({action, node: node.name, creation: node.creation, clock: snapshot.clock, ...parameters});
   try {
     const response = await fetch("actions", {method: "POST", headers: {"Content-Type": "application/json"}, body});
     $("action-result").textContent = (await response.text()).trim();

@@ -1,0 +1,145 @@
+"""Runs the actions behind the page's buttons."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import trio
+
+from barnacle_trio import Node
+from barnacle_trio._base.errors import BarnacleError, message_for_peers
+from barnacle_trio._base.formatting import one_line
+from barnacle_trio._core.loop.barnacle import Barnacle
+from barnacle_trio._node.node import runtime_of
+
+logger = logging.getLogger("barnacle_trio.page")
+
+GRACE = 10.0  # seconds for running calls, in a drain and in a cordon
+# An action is refused if the browser's snapshot is older than this many seconds. The request may
+# have waited in a socket while the process was frozen, and its user no longer expects an effect.
+MAX_SNAPSHOT_AGE = 8.0
+
+
+class ActionRefused(Exception):
+    """A page user's action was refused. The message says why; ``status`` is the HTTP status."""
+
+    def __init__(self, reason: str, status: int = 400) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+def check_is_current(command: dict[str, Any]) -> None:
+    """Raise `ActionRefused` unless the command has the ``clock`` of a recent snapshot."""
+    now = trio.current_time()
+    match command.get("clock"):
+        case int(clock) | float(clock) if now - MAX_SNAPSHOT_AGE <= clock <= now:
+            return
+    raise ActionRefused("The page was out of date, so nothing was done: try again.", 409)
+
+
+class NodeControls:
+    """Controls a node that runs in this process."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._runtime = runtime_of(node)
+
+    def offered(self, status: dict[str, Any]) -> list[str]:
+        """Return the actions that are possible now. ``status`` is from `NodeStatus.as_json`."""
+        phase = self._runtime.phase
+        if phase.is_draining or phase.is_closed:
+            return []
+
+        actions = ["uncordon" if phase.is_cordoned else "cordon", "drain"]
+        if states := {barnacle["state"] for barnacle in status["barnacles"]}:
+            actions += ["look", "resume" if "paused" in states else "pause"]
+        return actions
+
+    async def run(self, command: dict[str, Any], by: str, nursery: trio.Nursery) -> str:
+        """Run an action for the user ``by``, or start it in ``nursery`` if it takes long.
+
+        Return a one-line message for that user, or raise `ActionRefused`.
+        """
+        node = self._node
+        if (command.get("node"), command.get("creation")) != (node.name, node.creation):
+            raise ActionRefused("The node has restarted, so nothing was done.", 409)
+        if self._runtime.phase.is_draining or self._runtime.phase.is_closed:
+            raise trio.ClosedResourceError
+
+        match command:
+            case {"action": "look"}:
+                return await self._refresh()
+            case {"action": "pause", "minutes": 5 | 15 as minutes}:
+                for barnacle in self._barnacles():
+                    await barnacle.pause(resume_after=60 * minutes, by=by)
+                return f"Paused for {minutes} minutes."
+            case {"action": "resume"}:
+                for barnacle in self._barnacles():
+                    await barnacle.resume()
+                return "Discovery has resumed."
+            case {"action": "cordon"}:
+                nursery.start_soon(self._run_unattended, "cordon", self._cordon)
+                await self._runtime.phase.wait_until(self._is_out_of_service)
+                return f"Cordoned. Running calls have {GRACE:g} s to finish."
+            case {"action": "uncordon"}:
+                await node.uncordon()
+                return "The node is back in service."
+            case {"action": "drain", "name": node.name.basename}:
+                nursery.start_soon(self._run_unattended, "drain", self._drain)
+                return "The node is leaving the cluster."
+            case {"action": "drain"}:
+                raise ActionRefused("The name you typed does not match the node's name.")
+        raise ActionRefused("Unknown action.")
+
+    def _is_out_of_service(self) -> bool:
+        return self._runtime.phase.is_out_of_service or self._runtime.phase.is_closed
+
+    def _barnacles(self) -> list[Barnacle]:
+        sources = self._runtime.overview.barnacles
+        barnacles = [source for source in sources if isinstance(source, Barnacle)]
+        if not barnacles:
+            raise ActionRefused("No barnacle runs on this node.", 409)
+        return barnacles
+
+    async def _refresh(self) -> str:
+        connected: set[str] = set()
+        failed: dict[str, Exception] = {}
+        barnacles = self._barnacles()
+        is_paused = any(barnacle.status().state == "paused" for barnacle in barnacles)
+        prefix = "The pause has ended. " if is_paused else ""
+        for barnacle in barnacles:
+            try:
+                result = await barnacle.refresh()
+            except BarnacleError as error:
+                reason = one_line(message_for_peers(error))
+                raise ActionRefused(f"{prefix}Discovery failed: {reason}") from error
+            connected |= result.connected
+            failed |= result.failed
+
+        summary = f"{len(connected)} connected" if connected else "no new nodes"
+        if not failed:
+            return f"{prefix}Refreshed: {summary}."
+
+        name = min(failed)
+        reason = one_line(message_for_peers(failed[name]))
+        more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
+        return f"{prefix}Refreshed: {summary}. Not connected: {one_line(name)} ({reason}){more}."
+
+    async def _cordon(self) -> None:
+        await self._node.cordon(GRACE)
+
+    async def _drain(self) -> None:
+        block = self._runtime.signal_block
+        if block is not None:  # The page may run inside it, and be cancelled with it.
+            block.request_drain()
+        else:
+            await self._runtime.drain_with_barnacles(GRACE)
+
+    async def _run_unattended(self, name: str, action: Callable[[], Awaitable[None]]) -> None:
+        """Run an action whose task nobody awaits. It must not crash the program."""
+        try:
+            await action()
+        except trio.ClosedResourceError:
+            return  # The program has already closed the node.
+        except Exception:
+            logger.exception("the %s of %s that the page requested failed", name, self._node.name)
