@@ -18,7 +18,8 @@ class ActiveCalls:
         self._local = local
         self._phase = phase
         self._counters: dict[Callable[[], int], None] = {}
-        self._progress: trio.Event | None = None  # Exists only once `wait_done` has to wait.
+        self._cordon_counters: dict[Callable[[], int], None] = {}
+        self._progress: trio.Event | None = None  # Exists only once a task has to wait.
         self.refusing = False  # Whether new calls from peers are refused.
         self.drain_callbacks: dict[Callable[[], object], None] = {}  # Called by `start_drain`.
 
@@ -38,6 +39,20 @@ class ActiveCalls:
         finally:
             del self._counters[counter]
             self.progressed()
+
+    @contextmanager
+    def counted_for_cordon(self, counter: Callable[[], int]) -> Iterator[None]:
+        """Like `counted`, for `count_for_cordon`."""
+        self._cordon_counters[counter] = None
+        try:
+            yield
+        finally:
+            del self._cordon_counters[counter]
+            self.progressed()
+
+    def count_for_cordon(self) -> int:
+        """Return the number of jobs and streams. Other calls keep arriving at a cordoned node."""
+        return sum(counter() for counter in self._cordon_counters)
 
     def start_drain(self) -> None:
         """Tell the servers that the node is leaving, while they can still reach their callers."""
@@ -67,6 +82,10 @@ class ActiveCalls:
         """Wait until no call is active."""
         await trio.lowlevel.checkpoint()
         while len(self):
-            if self._progress is None:  # The drains of several nodes can share it.
-                self._progress = trio.Event()
-            await self._progress.wait()
+            await self.wait_for_progress()
+
+    async def wait_for_progress(self) -> None:
+        """Wait for the next call of `progressed`."""
+        if self._progress is None:  # The drains of several nodes can share it.
+            self._progress = trio.Event()
+        await self._progress.wait()
