@@ -16,3 +16,11 @@ def describe_unserved(subject: str, served: Iterable[str], node: str | None = No
 
     problem = "no connected node serves" if node is None else f"{node} does not serve"
     return f"{problem} {subject} (served: {', '.join(names) or 'none'})"
+
+
+def describe_cordoned(subject: str) -> str:
+    """Say that only cordoned nodes serve ``subject``."""
+    return (
+        f"every connected node that serves {subject} is cordoned: "
+        "run `barnacle uncordon NODE`, or start another worker"
+    )

@@ -122,7 +122,7 @@ class FunctionStatistics:
 
         declared = [served.declared for served in self.served.values()]
         report = Report.create(declared, activity, [q for q in queues if q.length or q.abandoned])
-        return report._replace(is_draining=self._host.processes.phase.handing_over.is_set())
+        return report._replace(is_draining=self._host.processes.phase.is_out_of_service)
 
     def _own_queues(self, now: float) -> Iterator[Queue]:
         """Yield a `Queue` for each function, with the calls of it that wait on this node."""
