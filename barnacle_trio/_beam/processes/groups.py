@@ -111,20 +111,22 @@ class Scope:
         for pids in pg.repeated(pid, count):
             self._broadcast(pg.join(self.pid, name, pids))
 
-    def leave(self, pid: Pid, group: Any) -> bool:
-        """Remove one membership of a local process. Returns False if it is not a member."""
+    def leave(self, pid: Pid, group: Any, count: int = 1) -> bool:
+        """Remove up to ``count`` memberships of a local process. Returns False if it has none."""
         key, name = pg.key_and_copy(group)
-        if not self._table.leave(key, pid):
+        count = self._table.leave(key, pid, count)
+        if not count:
             return False
-        self.subscribers.record(key, pid, -1)
+        self.subscribers.record(key, pid, -count)
 
         member = self._members[pid]
-        _add_count(member.groups, key, -1)
+        _add_count(member.groups, key, -count)
         if not member.groups:
             del self._members[pid]
             self._processes.monitors.demonitor(member.monitor)
 
-        self._broadcast(pg.leave(self.pid, pid, [name]))
+        for pids in pg.repeated(pid, count):
+            self._broadcast(pg.leave(self.pid, pids, [name]))
         return True
 
     def _on_member_exit(self, pid: Pid, _reason: Any) -> None:

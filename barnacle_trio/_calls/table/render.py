@@ -28,7 +28,7 @@ _HEADLINES = {
 _NODE_NOTES = {
     "unreported": "No numbers from {}: no response, or answer_status=False.",
     "unreachable": "No connection to {}: down, frozen, draining, or refused. See barnacle doctor.",
-    "draining": "The free slots of draining workers are not counted: {}.",
+    "draining": "The free slots of draining or cordoned workers are not counted: {}.",
 }
 
 
