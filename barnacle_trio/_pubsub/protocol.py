@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio.etf import Atom
 
 SCOPE: Final = "Elixir.Phoenix.PubSub"
@@ -19,6 +21,15 @@ MISSED: Final = Atom("barnacle_missed")
 # `{barnacle_unsent, [{Topic, Age}]}` tells a Python node that it did not get a broadcast that was
 # made `Age` seconds ago, which is a float. The topic nil stands for any topic.
 UNSENT: Final = Atom("barnacle_unsent")
+
+
+def check_pubsub_name(parameter: str, name: object) -> str:
+    """Check the name of a pubsub, and return it without the prefix of Elixir's modules."""
+    if not (type(name) is str and 0 < len(name) <= 200):
+        raise ConfigurationError(
+            f"{parameter} must be a module name such as 'MyApp.PubSub', got {safe_repr(name)}"
+        )
+    return name.removeprefix("Elixir.")
 
 
 def group_name(name: str, number: int) -> str:

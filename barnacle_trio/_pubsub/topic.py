@@ -70,6 +70,19 @@ class Topic[T]:
         return message
 
 
+def name_of(topic: object) -> str:
+    """Return the name of a `Topic`, or check a plain name."""
+    name = topic.name if isinstance(topic, Topic) else topic
+    if not isinstance(name, str):
+        raise ConfigurationError(f"topic must be a Topic or a str, got {safe_repr(topic)}")
+    return name
+
+
+def term_for(topic: Topic[Any] | str, message: Any, limits: Limits) -> Any:
+    """Convert a message of a `Topic` to a term. With a plain name, it is a term already."""
+    return topic._dump(message, limits) if isinstance(topic, Topic) else message
+
+
 class TopicMessages[T](trio.abc.ReceiveChannel[T | MissedMessages]):
     """The channel of a subscriber of a `Topic`. Created by `PubSub.subscribe`.
 

@@ -23,6 +23,9 @@ from barnacle_trio._calls.remote.function import RemoteFunction, definition_of
 from barnacle_trio._client.node import ClientSettings
 from barnacle_trio._core.strategy import AnyStrategy
 from barnacle_trio._node.open import MAX_MESSAGE
+from barnacle_trio._pubsub import publish_only
+from barnacle_trio._pubsub.protocol import check_pubsub_name
+from barnacle_trio._pubsub.topic import Topic, name_of, term_for
 from ._call import BlockingJob
 from ._feeder import open_many
 from ._loop import LoopPerProcess
@@ -193,6 +196,52 @@ class Client:
 
         return run_blocking(self._loop(), find)
 
+    @overload
+    def broadcast[T](
+        self, pubsub: str, topic: Topic[T], message: T, *, timeout: float = math.inf
+    ) -> None: ...
+    @overload
+    def broadcast(
+        self, pubsub: str, topic: str, message: Any, *, timeout: float = math.inf
+    ) -> None: ...
+    def broadcast(
+        self, pubsub: str, topic: Topic[Any] | str, message: Any, *, timeout: float = math.inf
+    ) -> None:
+        """Send a message to the subscribers of a topic on all nodes, like `PubSub.broadcast`.
+
+        ::
+
+            cluster.broadcast("Cache", INVALIDATIONS, "user:7")
+
+        The first call waits up to 2 s for the client to connect to all nodes that it discovers.
+        Each call waits up to 0.25 s for the nodes to confirm the message, so the program may exit
+        right afterwards. The subscribers of a node that the client cannot reach get a
+        `MissedMessages` when it reconnects. So do those that a timeout or Ctrl-C has left out.
+
+        Args:
+          pubsub: the name that the subscribers have passed to `open_pubsub`, or that of a
+            `Phoenix.PubSub`.
+          topic: a `Topic`, or a plain name.
+          message: a value of the topic's type. With a plain name, a term.
+          timeout: seconds for the whole call.
+
+        Raises:
+          ClusterUnreachable: no node was connected for ``connect_timeout`` seconds. Nothing was
+            sent.
+          TimeoutError: the call took more than ``timeout`` seconds. Some subscribers may have the
+            message.
+          Exception: whatever `PubSub.broadcast` raises.
+        """
+        pubsub = check_pubsub_name("pubsub", pubsub)
+        name = name_of(topic)
+        term = term_for(topic, message, self._loop().get_caller().limits)
+
+        async def send(session: Session) -> None:
+            await session.reachability.wait_for_first_round()
+            await publish_only.broadcast(session.node, pubsub, name, term)
+
+        self._run_with_timeout(send, timeout, lambda: f"a node of the pubsub {safe_repr(pubsub)}")
+
     def rpc(
         self,
         node_name: str,
@@ -229,8 +278,9 @@ class Client:
     def close(self) -> None:
         """Cancel the calls of all threads, disconnect, and wait for the background thread to end.
 
-        These calls, and all later ones, raise `trio.ClosedResourceError`. It is safe to call this
-        more than once. Closing the client in a forked child does not affect the parent.
+        These calls, and all later ones, raise `trio.ClosedResourceError`. Broadcasts that are still
+        on their way get up to 10 s, and a warning is logged if they may be lost. It is safe to call
+        this more than once. Closing the client in a forked child does not affect the parent.
         """
         self._loops.stop()
         self._loops.join()

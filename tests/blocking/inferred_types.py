@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Iterator
 from typing import assert_type
 
-from barnacle_trio import blocking, remote
+from barnacle_trio import Topic, blocking, remote
 
 
 @remote
@@ -38,7 +38,10 @@ def check(cluster: blocking.Client) -> None:
         assert_type(next(texts), str)
         assert_type(next(integers), int)
 
+    cluster.broadcast("Cache", Topic("keys", str), "fig")
+
     # Each of these comments is an error itself if the line is accepted.
     cluster.run(length, 7)  # type: ignore[call-overload]
     cluster.run_many(length, [7])  # type: ignore[arg-type]
     cluster.stream(tokens, 7)  # type: ignore[arg-type]
+    cluster.broadcast("Cache", Topic("keys", str), 7)  # type: ignore[misc]
