@@ -5,7 +5,6 @@ from collections import Counter, deque
 
 import trio
 
-from barnacle_trio import PeerUnreachable
 from barnacle_trio.testing import MemoryNetwork
 from tests.lab.calls.plan import TICK
 
@@ -109,9 +108,7 @@ class Network(MemoryNetwork):
         await trio.sleep(self.latency)
         while self.is_cut(caller, name):  # noqa: ASYNC110 - TCP repeats its SYN at intervals
             await trio.sleep(16 * TICK)
-        interface = self._places.get(name)
-        if interface is None or not interface.is_listening:
-            raise PeerUnreachable(f"{name} is not open in this network")
+        interface = self._listener(name)
 
         outgoing, incoming = Pipe(self, caller, name), Pipe(self, name, caller)
         self.pipes += (outgoing, incoming)
