@@ -333,6 +333,9 @@ class Dispatcher:
 
     def _update_roster(self, now: float) -> None:
         for worker in self.roster.update(now, self._routing.is_silent):
+            if worker.reserved:  # A cordoned worker would keep a slot for it when it returns.
+                worker.reserved = 0
+                self._output.send_reserve(worker)
             self._output.forget_worker(worker)
             self._avoidance.avoided.pop(worker, None)
             self._grants = [entry for entry in self._grants if entry[0] is not worker]

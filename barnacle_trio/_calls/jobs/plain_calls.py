@@ -85,14 +85,15 @@ class PlainCalls:
 
         ref = reference_from_tag(caller.tag)
         size = len(encode_bare((caller.tag, argument), limits=_NO_LIMITS))
-        request = JobRequest(Lane(node, Level.TOP), caller, ref, argument, size)
+        is_by_name = ref is None or not self._was_called_by_pid(caller.pid, ref)
+        request = JobRequest(Lane(node, Level.TOP, is_by_name), caller, ref, argument, size)
         if ref is not None:  # The calls of a request collection can share one reference.
             self._requests.setdefault(ref, set()).add(request)
 
-        if ref is not None and self._was_called_by_pid(caller.pid, ref):
-            self._scheduler.add_pid_call(request, now)
-        else:
+        if is_by_name:
             self._scheduler.add_name_call(request)
+        else:
+            self._scheduler.add_pid_call(request, now)
 
     def _was_called_by_pid(self, caller: Pid, ref: Reference) -> bool:
         # A message does not say how it was addressed, but the caller's monitor does.

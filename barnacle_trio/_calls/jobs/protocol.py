@@ -46,6 +46,7 @@ TIME_LEFT = Atom("time_left")
 DECLARATION = Atom("declaration")
 ABANDONED = Atom("abandoned")
 SPLIT = Atom("split")
+PINNED = Atom("pinned")
 ALONE = Atom("alone")
 FAILURE = Atom("failure")
 OUT_OF_MEMORY = Atom("out_of_memory")
@@ -145,6 +146,11 @@ def plain_group(name: str) -> Atom:
 def queue_group(name: str) -> tuple[Atom, int, Atom]:
     """Return the ``pg`` group of the workers for ``name`` that speak this job protocol version."""
     return Atom("barnacle_jobs"), VERSION, Atom(name)
+
+
+def cordoned_group(name: str) -> tuple[Atom, Atom, Atom]:
+    """Return the ``pg`` group that replaces the two above while a worker's node is cordoned."""
+    return Atom("barnacle_jobs"), Atom("cordoned"), Atom(name)
 
 
 def envelope(sender: Pid, body: tuple[Any, ...]) -> tuple[Any, ...]:

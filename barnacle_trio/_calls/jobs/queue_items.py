@@ -9,10 +9,11 @@ from .protocol import Level
 
 
 class Lane(NamedTuple):
-    """Identifies a lane of the worker's queue. Submitters with the same node and level share it."""
+    """Identifies a lane of the worker's queue. Submitters with the same fields share it."""
 
     node: str
     level: Level
+    is_pinned: bool = False  # Whether the callers have named this node, and so can use no other.
 
 
 @dataclass(eq=False, slots=True)

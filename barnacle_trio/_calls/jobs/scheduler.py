@@ -92,6 +92,7 @@ class Scheduler:
         self._max_suspended = max_suspended or SOFT_SUSPENDED_LIMIT
         self._backpressure = backpressure
         self._is_draining = False
+        self._is_cordoned = False
         self._timers = Timers()
 
         self._used_slots = 0
@@ -142,9 +143,17 @@ class Scheduler:
         return 1 if self._turn_size.is_serial else self.slots
 
     def accepts(self, lane: Lane) -> bool:
-        """Return whether jobs from ``lane`` may start. During a drain, only local jobs may."""
-        # A draining node accepts local jobs, because the work it is finishing may submit them.
-        return not self._is_draining or lane.node == self._local
+        """Return whether jobs from ``lane`` may start.
+
+        Local jobs always may, because the work that the node is finishing may submit them.
+        """
+        if self._is_draining or (self._is_cordoned and not lane.is_pinned):
+            return lane.node == self._local
+        return True
+
+    def is_closing(self, lane: Lane) -> bool:
+        """Return whether jobs from ``lane`` will never start again."""
+        return self._is_draining and not self.accepts(lane)
 
     # -- reservations -----------------------------------------------------------------------------
 
@@ -287,6 +296,17 @@ class Scheduler:
     def drain(self) -> None:
         """Refuse queued and future jobs from other nodes. Local jobs still run."""
         self._is_draining = True
+        self._refuse_excluded()
+
+    def set_cordoned(self, *, is_cordoned: bool) -> None:
+        """Refuse the same jobs as `drain`, except pinned ones, or accept them again.
+
+        Reservations stay in the queue, because a submitter does not repeat them.
+        """
+        self._is_cordoned = is_cordoned
+        self._refuse_excluded()
+
+    def _refuse_excluded(self) -> None:
         for item in list(self._queue):
             if isinstance(item, Arrival) and not self.accepts(item.lane):
                 self._refuse(item)
@@ -296,7 +316,7 @@ class Scheduler:
     ) -> Arrival | None:
         """Queue jobs of one submitter as an `Arrival`, which waits for a slot until ``until``.
 
-        If the queue is full, or a drain excludes the jobs, refuse them and return None.
+        If the queue is full, or `accepts` excludes the jobs, refuse them and return None.
         """
         if not requests:
             return None
@@ -612,7 +632,8 @@ class Scheduler:
 
     def _grant_ahead(self, now: float) -> None:
         waiting = [reservation for reservation in self._pipelined if reservation.demand]
-        if not waiting or self._is_draining or self._backpressure.paused_until(now) is not None:
+        is_in_service = not (self._is_draining or self._is_cordoned)
+        if not waiting or not is_in_service or self._backpressure.paused_until(now) is not None:
             return
 
         window = math.ceil(self._window() / len(waiting))

@@ -113,7 +113,7 @@ class Sessions:
 
         session = SubmitterSession(self, pid, node, options, now)
         self._by_pid[pid] = session
-        if not self.scheduler.accepts(session.reservation.lane):
+        if self.scheduler.is_closing(session.reservation.lane):
             session.announce_closing()
 
     def _close(self, session: SubmitterSession) -> None:
@@ -142,7 +142,8 @@ class SubmitterSession:
         self.requests: dict[int, JobRequest] = {}
 
         level = options.get(protocol.LEVEL)
-        lane = Lane(node, Level(level) if level in tuple(Level) else Level.TOP)
+        is_pinned = options.get(protocol.PINNED) is True
+        lane = Lane(node, Level(level) if level in tuple(Level) else Level.TOP, is_pinned)
         self.reservation = Reservation(lane, self)
         self.reservation.deadline = protocol.deadline(options.get(protocol.TIME_LEFT), now)
         # The default for the session's jobs. Elixir and Gleam state none without a timeout.

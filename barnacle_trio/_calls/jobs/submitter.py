@@ -26,7 +26,7 @@ from barnacle_trio._beam.processes.groups import Scope
 from barnacle_trio._beam.processes.inbox import NORMAL, Down, NodeLeft
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
-from barnacle_trio._calls.unserved import describe_unserved
+from barnacle_trio._calls.unserved import describe_cordoned, describe_unserved
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio.etf import Atom, DecodeError, Limits, Pid, Reference
 from barnacle_trio.etf._encode import encode_bare
@@ -132,12 +132,14 @@ class Submitter:
         self._declaration = declaration
         self._on_wait = on_wait
         self._node = node
+        self._is_pinned = node is not None  # Whether cordoned workers must run the jobs too.
         self._on_no_worker = on_no_worker or self._log_no_worker
         self._lifetime = trio.CancelScope()
         self._name = name
         self._level = level
         self._plain_group = protocol.plain_group(name)
         self._queue_group = protocol.queue_group(name)
+        self._cordoned_group = protocol.cordoned_group(name)
         self._processes = processes
         self._scope = scope
         self._prober = prober
@@ -276,6 +278,7 @@ class Submitter:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._watch_group, self._plain_group)
                     nursery.start_soon(self._watch_group, self._queue_group)
+                    nursery.start_soon(self._watch_group, self._cordoned_group)
                     if self._declaration is not None:
                         nursery.start_soon(self._watch_related, self._declaration.related_name)
                     await self._handle_messages()
@@ -306,6 +309,10 @@ class Submitter:
             async for _change in self._scope.changes(group, max_wait=MAX_DISCOVERY_WAIT):
                 plain_worker_counts = self._count_members(self._plain_group)
                 queue_worker_counts = self._count_members(self._queue_group)
+                if self._is_pinned:
+                    queue_worker_counts |= self._count_members(self._cordoned_group)
+                elif not plain_worker_counts and not queue_worker_counts:
+                    queue_worker_counts = self._count_own_cordoned_workers()
                 self._dispatcher.roster.set_members(plain_worker_counts, queue_worker_counts)
                 self._endpoint.wake()
         except trio.ClosedResourceError:
@@ -319,6 +326,12 @@ class Submitter:
                 for pid in members - self._related_workers:
                     self._open(pid, NodeName(pid.node.name))
                 self._related_workers = members
+
+    def _count_own_cordoned_workers(self) -> dict[Pid, int]:
+        """Return the last resort, which the calls that a cordoned node is finishing may need."""
+        node = self._processes.signals.local
+        counts = self._scope.counts(self._cordoned_group)
+        return {pid: count for pid, count in counts.items() if pid.node.name == node}
 
     def _count_members(self, group: Any) -> dict[Pid, int]:
         counts = self._scope.counts(group)
@@ -560,6 +573,8 @@ class Submitter:
         groups = self._scope.names()
         names = [shorten(group.name) for group in groups if isinstance(group, Atom)]
         problem = describe_unserved("that name", names)
+        if self._scope.counts(self._cordoned_group):
+            problem = describe_cordoned("that name")
         logger.warning("jobs named %s are waiting, but %s", safe_repr(self._name), problem)
 
     def _send(self, worker: WorkerLink, command: tuple[Any, ...]) -> None:
@@ -576,6 +591,8 @@ class Submitter:
             protocol.SPLIT: True,
             protocol.TIME_LEFT: protocol.INFINITY,  # Jobs that have a deadline state their own.
         }
+        if self._is_pinned:
+            options[protocol.PINNED] = True
         if self._declaration is not None:
             options[protocol.DECLARATION] = self._declaration.term
             options[protocol.ABANDONED] = self._dispatcher.backlog.abandoned

@@ -208,6 +208,8 @@ class JobWorker:
         self._is_stepping = False
         self._is_stopped = False
         self._is_draining = False
+        self._is_cordoned = False
+        self._joined: dict[Any, None] = {}  # The groups of which the worker is a member.
         self._logged_deadlock_at: float | None = None  # `last_progress` at the last warning.
         self._deadlock_log = RateLimitedLogger(logger)
         self._turn_waiters = trio.lowlevel.ParkingLot()
@@ -265,7 +267,11 @@ class JobWorker:
 
     async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
         """Serve until the process ends. Then cancel the running jobs, and wait for them."""
-        with self._work.counted(self._unfinished):
+        with (
+            self._work.counted(self._unfinished),
+            self._work.counted_for_cordon(self._unfinished),
+            self._phase.watching_service(partial(self._follow_cordon, groups)),
+        ):
             self._work.drain_callbacks[self._step] = None
             try:
                 await trio.lowlevel.checkpoint()
@@ -284,7 +290,24 @@ class JobWorker:
                     with trio.CancelScope(shield=True):
                         await self._turn_waiters.park()
 
+    def _follow_cordon(self, groups: Groups) -> None:
+        """Change the worker's groups, if the node was cordoned or uncordoned.
+
+        Unlike a drain, a cordon sends no ``closing``, which submitters take to be final.
+        """
+        if self._phase.is_cordoned == self._is_cordoned or not self._joined:
+            return
+
+        previous, self._joined = self._joined, {}
+        with suppress(trio.ClosedResourceError):  # The process is ending.
+            self._join(groups)  # First, so that other nodes always see it in one of the groups.
+        for group in reversed(previous):
+            groups.scope(SCOPE).leave(self._endpoint.pid, group, MAX_MEMBERSHIPS)
+        self.wake()
+
     def _join(self, groups: Groups) -> None:
+        self._is_cordoned = self._phase.is_cordoned
+        self._scheduler.set_cordoned(is_cordoned=self._is_cordoned)
         # Advertise one extra batch, so that gen_server callers can fill it while all slots are
         # busy.
         self._announce_slots(groups, self.slots, extra_batches=1 if self._options.batch > 1 else 0)
@@ -306,10 +329,15 @@ class JobWorker:
         def join(group: Any, jobs: int) -> None:
             spare = (MAX_SLOT_MEMBERSHIPS - groups.scope(SCOPE).local_memberships) // 2
             groups.join(self._endpoint.inbox, SCOPE, group, count=max(1, min(jobs, spare)))
+            self._joined[group] = None
+
+        options = self._options
+        if self._is_cordoned:
+            join(protocol.cordoned_group(options.name), slots * options.batch)
+            return
 
         # Join the job protocol's group first. Otherwise, a submitter could conclude that this
         # worker only answers ordinary gen_server calls.
-        options = self._options
         join(protocol.queue_group(options.name), slots * options.batch)
         if options.takes_plain_calls:
             join(protocol.plain_group(options.name), (slots + extra_batches) * options.batch)
@@ -335,7 +363,7 @@ class JobWorker:
         self._scheduler.drain()
         self._sessions.send_results()
         for session in self._sessions:
-            if not self._scheduler.accepts(session.reservation.lane):
+            if self._scheduler.is_closing(session.reservation.lane):
                 session.announce_closing()
 
     def _unfinished(self) -> int:

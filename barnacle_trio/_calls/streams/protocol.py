@@ -49,3 +49,8 @@ def stream_group(name: str) -> Any:
 def draining_group(name: str) -> Any:
     """Return the group to which a server moves when it accepts only readers on its own node."""
     return Atom("draining_stream"), Atom(name)
+
+
+def cordoned_stream_group(name: str) -> Any:
+    """Return the group to which a server moves while its node is cordoned."""
+    return Atom("cordoned_stream"), Atom(name)

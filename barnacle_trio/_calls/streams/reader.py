@@ -27,7 +27,7 @@ from barnacle_trio._beam.processes.links import NOCONNECTION
 from barnacle_trio._beam.processes.mailbox import Mailbox
 from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT, Dest
 from barnacle_trio._beam.protocol.control import GEN_CALL, GEN_CAST
-from barnacle_trio._calls.unserved import describe_unserved
+from barnacle_trio._calls.unserved import describe_cordoned, describe_unserved
 from barnacle_trio._execution.failure import Failure, remote_error
 from barnacle_trio._execution.shared_tasks import TIME_SLICE
 from barnacle_trio.etf import Atom, Limits, Pid, Reference
@@ -41,6 +41,7 @@ from .protocol import (
     MAX_STREAMS,
     NEXT,
     OPEN,
+    cordoned_stream_group,
     draining_group,
     stream_group,
 )
@@ -312,19 +313,22 @@ class StreamLocator:
         async def wait() -> list[Pid]:
             servers: list[Pid] = []
             while not servers:
-                servers = (await anext(changes)).members or self._draining_local_servers(name)
+                servers = (await anext(changes)).members or self._last_resort(name)
             return servers
 
         with trio.move_on_after(NO_SERVER_WARNING_DELAY):
             return await wait()
 
         problem = describe_unserved(f"the stream {shorten(name)}", self._served_names())
+        if self._groups.scope(GROUP_SCOPE).counts(cordoned_stream_group(name)):
+            problem = describe_cordoned(f"the stream {shorten(name)}")
         self._log.warning("a reader is waiting, but %s", problem)
         return await wait()
 
-    def _draining_local_servers(self, name: str) -> list[Pid]:
-        # The work that a draining node is finishing may need that node's own streams.
-        members = self._groups.scope(GROUP_SCOPE).members(draining_group(name))
+    def _last_resort(self, name: str) -> list[Pid]:
+        # The work that a draining or cordoned node is finishing may need that node's own streams.
+        scope = self._groups.scope(GROUP_SCOPE)
+        members = scope.members(draining_group(name)) + scope.members(cordoned_stream_group(name))
         return [pid for pid in members if pid.node.name == self._local]
 
     def _served_names(self) -> list[str]:

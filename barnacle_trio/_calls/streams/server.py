@@ -42,6 +42,7 @@ from .protocol import (
     NOT_THE_CALLER,
     SIZE,
     UNKNOWN_REQUEST,
+    cordoned_stream_group,
     draining_group,
     stream_group,
 )
@@ -138,6 +139,7 @@ class StreamServer:
         self._label = shorten(name)
         self._group = stream_group(name)
         self._draining_group = draining_group(name)
+        self._cordoned_group = cordoned_stream_group(name)
         self._executor = executor
         self._tasks = SharedTasks(nursery)
         self._messaging = messaging
@@ -147,13 +149,13 @@ class StreamServer:
         self._phase = processes.phase
 
         self._process: Process
-        self._is_in_group = False
+        self._joined: Any = None  # The group of which the process is a member.
         self._streams: dict[Reference, Stream] = {}  # By the reference that the reader chose.
         self._refs_by_monitor: dict[Reference, Reference] = {}
         self._last_count_request_at = -math.inf
         self._failures = FailureLog(name, "stream", is_remote_function=False)
         self._log = RateLimitedLogger(logger)
-        nursery.start_soon(self._leave_group_on_drain)
+        nursery.start_soon(self._follow_service)
 
     def count_idle_streams(self) -> int:
         """Return how many streams have no pending call. The gen_server counts the others."""
@@ -177,11 +179,8 @@ class StreamServer:
     async def started(self, process: Process) -> None:
         self.close()  # After a restart, the readers of the previous process are gone.
         self._process = process
-        if self._phase.handing_over.is_set():
-            process.join_group(GROUP_SCOPE, self._draining_group)
-        else:
-            process.join_group(GROUP_SCOPE, self._group)
-            self._is_in_group = True
+        self._joined = self._wanted_group()
+        process.join_group(GROUP_SCOPE, self._joined)
 
     async def call(self, request: Any, reader: Pid) -> Any:
         match request:
@@ -209,18 +208,32 @@ class StreamServer:
         if type(message) is Down and message.ref in self._refs_by_monitor:
             self._close_stream(self._refs_by_monitor[message.ref])
 
-    async def _leave_group_on_drain(self) -> None:
-        await self._phase.handing_over.wait()
-        if self._is_in_group:
+    async def _follow_service(self) -> None:
+        with (
+            self._phase.watching_service(self._change_group),
+            self._work.counted_for_cordon(self._streams.__len__),
+        ):
+            self._change_group()
+            await trio.sleep_forever()
+
+    def _wanted_group(self) -> Any:
+        if self._phase.handing_over.is_set():
+            return self._draining_group
+        return self._cordoned_group if self._phase.is_cordoned else self._group
+
+    def _change_group(self) -> None:
+        wanted = self._wanted_group()
+        if self._joined not in (None, wanted):
             with suppress(trio.ClosedResourceError):  # The process is between two restarts.
-                self._process.join_group(GROUP_SCOPE, self._draining_group)
-                self._process.leave_group(GROUP_SCOPE, self._group)
+                self._process.join_group(GROUP_SCOPE, wanted)
+                self._process.leave_group(GROUP_SCOPE, self._joined)
+                self._joined = wanted
 
     def _on_items(self, ref: Reference) -> None:
         """React to a batch of items that is about to be sent to a reader."""
 
     def _report_load(self) -> int:
-        if self._phase.handing_over.is_set():
+        if self._phase.is_out_of_service:
             return MAX_STREAMS + 1  # Readers choose the server with the lowest number.
 
         self._last_count_request_at = trio.current_time()
