@@ -21,6 +21,7 @@ from barnacle_trio.etf._encode import pre_encode
 from .binding import Shape
 from .caller import Caller, CallRoute
 from .function import CallOptions, Definition, definition_of, options_of
+from .keys import check_covering_call
 from .propagation import add_context
 from .results import explain_result_error
 from .tracing import CallSpan, end_span, record_worker, start_client_span
@@ -37,6 +38,8 @@ def check_function(function: object, method: str) -> Definition:
     method got one that does.
     """
     definition = definition_of(function, method)
+    if definition.covers is not None and method != "run_all":
+        check_covering_call(definition, method, options_of(function).node)
     if definition.signature.is_stream == (method == "stream"):
         return definition
 
@@ -250,6 +253,11 @@ class CallJob:
         self._on_done = None
         self._release()
 
+    def withdraw(self, error: Exception) -> None:
+        """Fail the job with ``error`` if it has not started, and is certain not to."""
+        if self._job is not None:
+            self._submitter.shed(self._job, error)
+
     def cancel_with_result(self, failure: Failure | None) -> None:
         """Cancel the job of a stream whose reader has seen whether the generator works."""
         if self._job is not None:
@@ -311,9 +319,7 @@ class CallJob:
         self._timers.append(self._submitter.timers.add(self._started_at + seconds, function))
 
     def _shed(self) -> None:
-        if self._job is not None:
-            error = self._caller.directory.overloaded_error(self._definition, self._options)
-            self._submitter.shed(self._job, error)
+        self.withdraw(self._caller.directory.overloaded_error(self._definition, self._options))
 
     def _time_out(self) -> None:
         self._fail(self._caller.directory.timeout_error(self._definition, self._options))

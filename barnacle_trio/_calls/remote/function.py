@@ -1,5 +1,7 @@
 """The decorator `remote`, and the `RemoteFunction` that it returns."""
 
+from __future__ import annotations
+
 import inspect
 import math
 import sys
@@ -8,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import update_wrapper
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, NoReturn, Protocol, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, Self, overload
 
 from barnacle_trio._base.callables import function_name, redacted_repr, signature_of
 from barnacle_trio._base.errors import ConfigurationError, printable
@@ -23,10 +25,14 @@ from .batches import call_as_batch, check_batchable, check_takes_lists
 from .declaration import Declaration, declare
 from .exceptions import DeclaredExceptions, class_path
 from .implementation import POSITIONAL_KINDS, check_implementation
+from .keys import check_keyed_call, check_keyed_definition, check_keyed_serving
 from .module_name import module_name_of
 from .protocol import NAME_PREFIX
 from .signature import Signature
 from .source import Source, is_bare_wrapper, read_source
+
+if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.shards import Shards
 
 MAX_NAME_CHARS = 200  # The name becomes part of an atom.
 
@@ -43,6 +49,8 @@ class Definition:
     style: Style
     source: Source
     is_named: bool  # Whether the decorator got ``name=``.
+    shards: Shards[Any] | None = None
+    covers: Shards[Any] | None = None
 
     @cached_property
     def wire_name(self) -> str:
@@ -115,7 +123,8 @@ class Definition:
             return _import_definition, (self.function.__module__, self.function.__qualname__)
 
         options = (self.name, self.raises, self.max_concurrent, self.in_process, self.style)
-        return Definition, (self.function, *options, self.source, self.is_named)
+        keys = (self.shards, self.covers)
+        return Definition, (self.function, *options, self.source, self.is_named, *keys)
 
 
 def _import_definition(module: str, qualname: str) -> Definition:
@@ -242,11 +251,12 @@ class RemoteFunction[**P, Result]:
             or that was lost once, goes on until ``timeout``. By default, there is no limit.
 
         Raises:
-          ValueError: an option is invalid.
+          ValueError: an option is invalid, or ``node`` is set for a function with ``shards``.
         """
         options = self._options
         if node is not _UNCHANGED:
             options = replace(options, node=None if node is None else NodeName(node))
+            check_keyed_call(self._definition, options.node)
         if timeout is not _UNCHANGED:
             check_timeout("timeout", timeout)
             options = replace(options, timeout=float(timeout))
@@ -293,7 +303,9 @@ class RemoteFunction[**P, Result]:
         Raises:
           ConfigurationError: the implementation cannot take the declared parameters in their order,
             or expects a single value despite ``batch``; an option is invalid; ``batch`` is set for
-            a stream; or the function has no body of its own, but a decorator that would be skipped.
+            a stream; ``batch`` or ``in_process`` is set for a function with ``shards`` or
+            ``covers``; or the function has no body of its own, but a decorator that would be
+            skipped.
         """
         serving = self._serve_options
         if isinstance(implementation, RemoteFunction) and not is_wrapper(implementation):
@@ -311,6 +323,7 @@ class RemoteFunction[**P, Result]:
         if serving.batch is not None:
             check_count("batch", serving.batch)
             check_batchable(self._definition.signature)
+        check_keyed_serving(self._definition, serving.batch, in_process=serving.in_process)
 
         if implementation is self._definition.function:
             return type(self)(self._definition, None, self._options, serving)
@@ -411,6 +424,32 @@ class _Decorator(Protocol):
     ) -> RemoteFunction[P, Result]: ...
 
 
+class _KeyedDecorator[Key](Protocol):
+    def __call__[**P, Result](
+        self, function: Callable[Concatenate[Key, P], Result], /
+    ) -> RemoteFunction[Concatenate[Key, P], Result]: ...
+
+
+@overload
+def remote[Key, **P, Result](
+    function: Callable[Concatenate[Key, P], Result],
+    /,
+    *,
+    shards: Shards[Key],
+    name: str | None = None,
+    raises: type[Exception] | Iterable[type[Exception]] = (),
+    max_concurrent: int | None = None,
+    style: Style = "elixir",
+) -> RemoteFunction[Concatenate[Key, P], Result]: ...
+@overload
+def remote[Key](
+    *,
+    shards: Shards[Key],
+    name: str | None = None,
+    raises: type[Exception] | Iterable[type[Exception]] = (),
+    max_concurrent: int | None = None,
+    style: Style = "elixir",
+) -> _KeyedDecorator[Key]: ...
 @overload
 def remote[**P, Result](
     function: Callable[P, Result],
@@ -421,6 +460,7 @@ def remote[**P, Result](
     max_concurrent: int | None = None,
     in_process: bool = False,
     style: Style = "elixir",
+    covers: Shards[Any] | None = None,
 ) -> RemoteFunction[P, Result]: ...
 @overload
 def remote(
@@ -430,6 +470,7 @@ def remote(
     max_concurrent: int | None = None,
     in_process: bool = False,
     style: Style = "elixir",
+    covers: Shards[Any] | None = None,
 ) -> _Decorator: ...
 def remote(
     function: Callable[..., Any] | None = None,
@@ -440,6 +481,8 @@ def remote(
     max_concurrent: int | None = None,
     in_process: bool = False,
     style: Style = "elixir",
+    shards: Shards[Any] | None = None,
+    covers: Shards[Any] | None = None,
 ) -> Any:
     """Make a function callable from other nodes, with `Node.serve` and `Node.run`.
 
@@ -449,6 +492,26 @@ def remote(
     The function may be plain, async or a generator. A plain function runs in a thread. Its
     annotations decide how arguments and results are converted; see `to_term`.
 
+    With ``shards``, the first parameter is a key, and a call runs only on the node that owns it:
+
+        @remote(shards=TENANTS)
+        async def hit(tenant: str) -> int: ...
+
+    - A call follows a key that moves, within its ``timeout``, and still runs at most once. If the
+      key has no owner in time, the `TimeoutError` names the cause. If the owner loses the key
+      during the call, the call is cancelled, and raises `ProcessDown`.
+    - The calls for one key run one at a time, across all functions, unless the `Shards` have a
+      higher ``concurrency``. Those of one caller start in the order in which they were made. A call
+      that waits for its key takes no slot, so a slow key delays no other.
+    - A call that is made, directly or not, by a running call for the same key fails with a
+      `RemoteError`, because it would wait for ever. Two separate calls that wait for each other's
+      keys end only by their timeouts.
+    - A stream keeps its key open, but does not hold up the key's calls. If the key moves, the
+      stream ends with `ProcessDown`.
+    - Callers that do not know the ``shards``, such as Elixir, Gleam, ``barnacle call`` and older
+      versions of the program, may ask any worker, which forwards the call. If the owner's version
+      of the function has other ``shards`` or none, it refuses the call.
+
     Args:
       function: the function, if the decorator is used without arguments.
       name: identifies the function in the cluster. The default is its ``__name__``, and
@@ -456,9 +519,15 @@ def remote(
       raises: the exception classes that Python callers get as themselves, and not as `RemoteError`.
         An instance of a subclass arrives as the nearest listed class.
       max_concurrent: how many calls one node runs at a time. The default is 1 for a plain function,
-        one for each core with ``in_process``, and 100 for an async function.
+        32 for one with ``shards``, one for each core with ``in_process``, and 100 for an async
+        function.
       in_process: run a plain function in worker processes; see `in_process`.
       style: ``"gleam"`` sends values in the forms that Gleam uses.
+      shards: the `Shards` to which the key belongs. The first parameter must be positional, and
+        have no default. A key of another type, or one that is too large, raises `ConversionError`
+        at the caller. The function cannot have ``in_process``, ``batch`` or the option ``node``.
+      covers: the `Shards` whose open keys the function reads. `Node.run_all` then asks the owner
+        of each shard exactly once. The function cannot yield, or have ``in_process`` or ``batch``.
 
     Raises:
       ConfigurationError: an argument is invalid, or a decorator below this one lacks
@@ -475,7 +544,10 @@ def remote(
         options = (classes, max_concurrent, in_process, style)
         source = read_source(function)
         is_named = name is not None
-        return RemoteFunction(Definition(function, chosen_name, *options, source, is_named))
+        definition = Definition(function, chosen_name, *options, source, is_named, shards, covers)
+        if shards is not None or covers is not None:
+            check_keyed_definition(definition)
+        return RemoteFunction(definition)
 
     return decorate if function is None else decorate(function)
 

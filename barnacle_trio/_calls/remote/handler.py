@@ -36,6 +36,7 @@ from .function import (
     wrong_order,
 )
 from .invocation import Around, Handler, Invoker
+from .keys import check_keyed_serving
 from .results import encode_result
 from .signature import returns_async_iterator, yields
 from .wrappers import adapt_call, adapt_stream, is_async_def, is_plain_wrapper
@@ -46,6 +47,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("barnacle_trio.node")
 
 DEFAULT_ASYNC_CONCURRENCY = 100
+# For a plain function with ``shards``. One slow key must not delay the others.
+DEFAULT_KEYED_THREADS = 32
 
 
 class Served(NamedTuple):
@@ -101,7 +104,10 @@ def prepare(
         )
 
     options = _limit_batch(definition, serve_options_of(function))
+    check_keyed_serving(definition, options.batch, in_process=needs_process)
     max_concurrent = options.max_concurrent or definition.max_concurrent
+    if definition.shards is not None and not runs_async:
+        max_concurrent = max_concurrent or DEFAULT_KEYED_THREADS
     gate = SlotGate()
     handler: Handler
     if needs_process:

@@ -1,0 +1,78 @@
+"""What a function with ``shards`` or ``covers`` must be like, and which options it cannot have."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from barnacle_trio._base.callables import signature_of
+from barnacle_trio._base.errors import ConfigurationError
+from .implementation import POSITIONAL_KINDS
+from .signature import yields
+
+if TYPE_CHECKING:
+    from .function import Definition
+
+
+def check_keyed_definition(definition: Definition) -> None:
+    """Raise `ConfigurationError` if a function does not fit its ``shards`` or ``covers``."""
+    name = definition.label
+    if definition.shards is not None and definition.covers is not None:
+        raise ConfigurationError(
+            f"{name}() has both shards= and covers=: use shards= for a call that concerns one key, "
+            "or covers= for one that concerns all keys"
+        )
+    check_keyed_serving(definition, None, in_process=definition.in_process)
+
+    if definition.covers is not None:
+        if yields(definition.function):
+            raise ConfigurationError(
+                f"{name}() has covers=, but yields, and run_all() collects one result from each "
+                "worker: return a list"
+            )
+        return
+
+    first = next(iter(signature_of(definition.function).parameters.values()), None)
+    if first is None or first.kind not in POSITIONAL_KINDS or first.default is not first.empty:
+        found = "no parameter" if first is None else repr(first.name)
+        raise ConfigurationError(
+            f"{name}() has shards=, so its first parameter is the key: expected a positional "
+            f"parameter without a default, got {found}"
+        )
+
+
+def check_keyed_serving(
+    definition: Definition, batch: int | None, *, in_process: bool | None
+) -> None:
+    """Raise `ConfigurationError` if a worker would run a function away from its keys."""
+    if definition.shards is None and definition.covers is None:
+        return
+
+    subject = f"{definition.label}() has {'covers' if definition.shards is None else 'shards'}="
+    if in_process:
+        raise ConfigurationError(
+            f"{subject}, so it cannot have in_process=True: a worker process would not see the "
+            "state of the keys. Move the computation to another function, and call that one"
+        )
+    if batch is not None:
+        raise ConfigurationError(
+            f"{subject}, so it cannot have batch=: a batch would mix the calls of several keys, "
+            "which wait and move separately. Move the batches to another function, and call that one"
+        )
+
+
+def check_keyed_call(definition: Definition, node: str | None) -> None:
+    """Raise `ConfigurationError` if a call by key has the option ``node``."""
+    if definition.shards is not None and node is not None:
+        raise ConfigurationError(
+            f"{definition.label}() has shards=, so it cannot have the option node=: a call runs on "
+            "the node that owns its key. Remove the option"
+        )
+
+
+def check_covering_call(definition: Definition, method: str, node: str | None) -> None:
+    """Raise `ConfigurationError` if a function with ``covers`` would run on an arbitrary worker."""
+    if node is None:
+        raise ConfigurationError(
+            f"{definition.label}() has covers=, so {method}() would see only the keys of one "
+            "worker: use run_all(), or choose the worker with options(node=...)"
+        )
