@@ -9,9 +9,13 @@ from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._calls.jobs.job import JobTimeoutError, Overloaded
-from barnacle_trio._calls.jobs.protocol import SCOPE, plain_group
-from barnacle_trio._calls.streams.protocol import draining_group, stream_group
-from barnacle_trio._calls.unserved import describe_unserved
+from barnacle_trio._calls.jobs.protocol import SCOPE, cordoned_group, plain_group
+from barnacle_trio._calls.streams.protocol import (
+    cordoned_stream_group,
+    draining_group,
+    stream_group,
+)
+from barnacle_trio._calls.unserved import describe_cordoned, describe_unserved
 from barnacle_trio.etf import Atom, Pid
 from .function import CallOptions, Definition
 from .protocol import NAME_PREFIX
@@ -36,6 +40,12 @@ def group_of(definition: Definition) -> Any:
     """Return the name of the process group (Erlang's ``pg``) that a function's workers join."""
     name = definition.wire_name
     return stream_group(name) if definition.signature.is_stream else plain_group(name)
+
+
+def cordoned_group_of(definition: Definition) -> Any:
+    """Return the group that replaces `group_of` while a worker's node is cordoned."""
+    name = definition.wire_name
+    return cordoned_stream_group(name) if definition.signature.is_stream else cordoned_group(name)
 
 
 class Directory:
@@ -76,15 +86,23 @@ class Directory:
         return Overloaded(text + self._explain_wait(definition, options.node))
 
     def _explain_wait(self, definition: Definition, node: str | None) -> str:
-        if self.servers(group_of(definition), node):
+        if self._has_worker(definition, node):
             return self.versions.describe_difference(definition, node)
         return f": {self.describe_missing(definition, node)}"
+
+    def _has_worker(self, definition: Definition, node: str | None) -> bool:
+        """Return whether some worker takes a call. A cordoned one does if the call names it."""
+        if node is not None and self.servers(cordoned_group_of(definition), node):
+            return True
+        return bool(self.servers(group_of(definition), node))
 
     def describe_missing(self, definition: Definition, node: str | None) -> str:
         if not self._is_connected(node):
             return f"{node} is not connected"
-        if self.servers(group_of(definition), node):
+        if self._has_worker(definition, node):
             return f"{node or 'every node that serves it'} is draining or overloaded"
+        if self.servers(cordoned_group_of(definition), node):
+            return describe_cordoned("it")
         if node is not None and self._groups.scope(SCOPE).is_waiting_for(node):
             return f"{node} has not reported yet what it serves; it may be busy or frozen"
 
