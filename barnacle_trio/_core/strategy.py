@@ -23,6 +23,7 @@ from barnacle_trio._base.errors import (
     ConnectError,
     DiscoveryError,
     add_remembered_names,
+    exception_chain,
     leaf_exceptions,
     message_of,
     quote_errors,
@@ -100,6 +101,7 @@ class StrategyTraits(NamedTuple):
     knows_all: bool  # A complete result always contains every node.
     may_sample: bool  # A complete result may be a subset of the nodes, as from a name server.
     announces: bool  # It announces the local node, and discovers the others from their replies.
+    lists_reachable: bool  # It omits the nodes that it cannot reach, even if they are running.
     # These three choose the advice in the warning that a node is alone.
     uses_multicast: bool
     uses_kubernetes: bool
@@ -116,6 +118,11 @@ class DiscoveryWarmingUp(DiscoveryError):
 
 class NothingListed(DiscoveryError):
     """The source has answered, but has no entry. It may list only nodes that are healthy."""
+
+
+def is_nothing_listed(error: BaseException | None) -> bool:
+    """Return whether discovery has failed because a source has no entry."""
+    return any(isinstance(cause, NothingListed) for cause in exception_chain(error))
 
 
 class ServeMode(Enum):

@@ -143,6 +143,7 @@ class Connection:
         self.reason: PeerDownReason | None = None  # None while the connection is open
         self.closed = trio.Event()
         self.peer_is_draining = False
+        self.peer_said_goodbye = False
         self.peer_has_left = False  # whether it said goodbye, and not because of a crash
         self.has_lost_messages = False  # whether it closed while `Writer.has_undelivered` was true
         self.sent_goodbye = False

@@ -62,6 +62,18 @@ class InvalidHostError(PeerUnreachable, ValueError):
     """The host part of a peer's name is neither an IP address nor a valid host name."""
 
 
+def proves_exit(error: Exception) -> bool:
+    """Return whether the error of a dial shows that the peer's host is up, but the peer is not.
+
+    That is so if its port or its port mapper's port refuses the connection, if the port mapper does
+    not know it, or if another node has its port.
+    """
+    if not isinstance(error, PeerUnreachable):
+        return False
+    is_refused = isinstance(error.__cause__, ConnectionRefusedError)
+    return is_refused or error._is_unregistered or isinstance(error, WrongNode)
+
+
 class _PendingDial:
     """The state of an attempt to connect to a peer. The attempt runs in its own task."""
 
@@ -163,6 +175,8 @@ class Dialler:
         # The names, not yet authenticated, of the peers whose connections are being accepted.
         self.inbound: list[NodeName] = []
         self.results: Counter[DialResult] = Counter()
+        # This is called with the error of each failed dial, whoever has asked for it.
+        self.on_failure: Callable[[NodeName, Exception], None] = lambda _name, _error: None
 
         self._dials: dict[NodeName, _PendingDial] = {}
         self._delays_refusals = False
@@ -204,6 +218,15 @@ class Dialler:
                 raise dial.timeout_error(self._connect_timeout)
 
         await trio.lowlevel.checkpoint()
+
+    async def try_port(self, name: NodeName) -> None:
+        """Open a stream to a peer and close it again, so that `on_failure` hears of a refusal."""
+        try:
+            with trio.move_on_after(self._connect_timeout):
+                stream, _location = await self._network.dial(name)
+                await trio.aclose_forcefully(stream)
+        except BarnacleError as error:
+            self.on_failure(name, error)
 
     async def abandon(self, name: NodeName) -> None:
         """Cancel the attempt to dial a peer, if it is still running but no task waits for it."""
@@ -300,6 +323,8 @@ class Dialler:
             self.results[dial.result()] += 1
             dial.done.set()
 
+        if dial.error is not None:
+            self.on_failure(name, dial.error)
         if established is not None:
             connection, leftover = established
             await self._manager.run(connection, leftover)

@@ -234,6 +234,8 @@ class Settings(NamedTuple):
     limits: Limits = DEFAULT_LIMITS
     auto_connect: AutoConnect = "always"
     answer_status: bool = True
+    allow_cordon: bool = False
+    allow_minority: bool = False
     member: bool = False
     listens: bool = True
 

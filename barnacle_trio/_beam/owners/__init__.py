@@ -1,6 +1,6 @@
 """Cluster-wide locks, process names and singletons, compatible with OTP's ``global`` module.
 
-Start with `cluster.py`, which wires the parts of one node together.
+Start with `cluster.py`, which wires the parts of one node together, from a `context.py`.
 
 =============  ====================================================================================
 locks          `locks.py` acquires and grants them, by the algorithm in `lock_protocol.py`;
@@ -11,6 +11,8 @@ members        `member.py` runs the merges that `merging.py` decides, with `mess
                `partitions.py` dials missing members, and prevents overlapping partitions
 singletons     `singletons.py` runs them, and lets a standby take over; `candidates.py` and
                `singleton_crashes.py` report on them
+the quorum     `quorum.py` decides whether the node may own anything; `quorum_keeper.py` feeds it,
+               and `peer_search.py` finds out whether lost peers have exited
 after a pause  `missing_peers.py` makes the node wait for its peers before it owns anything
 on asyncio     `asyncio_cleanup.py` cancels an owner without interrupting its cleanup
 =============  ====================================================================================

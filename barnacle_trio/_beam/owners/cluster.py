@@ -18,8 +18,10 @@ from barnacle_trio.etf import Atom, Pid
 from . import messages
 from .lock_protocol import GLOBAL_NAME_SERVER
 from .locks import ExclusiveWork, Locks, LockServer, NodeContext
+from .missing_peers import MissingPeers
 from .name_table import ConflictResolver
 from .names import GlobalNames, GuestNames
+from .quorum_keeper import QuorumKeeper
 from .singletons import Singletons
 
 if TYPE_CHECKING:
@@ -42,6 +44,8 @@ class ClusterServices:
     def __init__(self, context: NodeContext, node_services: NodeServices) -> None:
         self._pid = node_services.pid
         self._reply = node_services.reply
+        self.quorum: QuorumKeeper = context.quorum
+        context = context._replace(missing_peers=MissingPeers())
         self._missing_peers = context.missing_peers
         self._sent_in_sync: set[NodeName] = set()
 
@@ -92,6 +96,10 @@ class ClusterServices:
         """
         return self.work.was_used or self._lock_server.has_granted or self.names.may_own()
 
+    def check(self, frozen_for: float = 0.0) -> None:
+        """Apply the time limits. ``frozen_for`` is how long this process has just been silent."""
+        self.quorum.check()
+
     def peer_up(self, connection: Connection) -> None:
         # Any other peer is not asked, so it needs some more time to claim its locks here.
         if self.locks.must_agree(connection):
@@ -99,7 +107,7 @@ class ClusterServices:
         self.locks.peer_up(connection)
         self._peer_listener.peer_up(connection)
 
-    def peer_gone(self, change: PeerDown, *, was_paused: bool) -> None:
+    def peer_gone(self, change: PeerDown, *, was_paused: bool = False) -> None:
         """Handle a disconnect. ``was_paused`` says whether this process has just been paused."""
         if was_paused and change.reason in ("lost", "silent"):
             self._missing_peers.expect(change.node)

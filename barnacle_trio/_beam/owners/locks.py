@@ -41,7 +41,6 @@ from .lock_protocol import (
     term_key,
 )
 from .lock_slots import LockSlots
-from .missing_peers import MissingPeers
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -92,7 +91,8 @@ class NodeContext(NamedTuple):
     listens: bool
     member: bool
     joining: Joining
-    missing_peers: MissingPeers
+    missing_peers: Any = None
+    quorum: Any = None
 
 
 class ExclusiveWork:
@@ -206,6 +206,7 @@ class Locks:
     work: ExclusiveWork
     # True for a worker that other hosts can call, but that does not look for workers there.
     warn_if_local: bool = False
+    refusal: str | None = None  # why this node takes no locks
     _slots: LockSlots = field(default_factory=LockSlots)
     _owners: dict[Key, LockOwner] = field(default_factory=dict)
     # Local tasks queue here, so that only one of them at a time competes with other nodes.
@@ -219,8 +220,20 @@ class Locks:
         """Whether a local task holds a lock, or is acquiring one."""
         return bool(self._owners)
 
+    def refuse_while_local(self, reason: str) -> None:
+        """Refuse locks, for the given reason, until a node on another host takes part in them."""
+        self.refusal = reason
+        for connection in self.context.peers:
+            self._end_refusal_if_remote(connection)
+
+    def _end_refusal_if_remote(self, connection: Connection) -> None:
+        host = NodeName(self.context.processes.identifiers.node.name).host
+        if self.must_agree(connection) and connection.peer.name.host != host:
+            self.refusal = None
+
     def peer_up(self, connection: Connection) -> None:
         """Ask a new peer to grant every lock that local tasks hold or are acquiring."""
+        self._end_refusal_if_remote(connection)
         if self.must_agree(connection):
             for owner in tuple(self._owners.values()):
                 owner.peer_up(connection.peer.name)
@@ -238,7 +251,9 @@ class Locks:
             self.context.nursery.start_soon(_cancel_lost_blocks, lost)
 
     @asynccontextmanager
-    async def hold(self, resource: Any, *, wait: bool) -> AsyncIterator[bool]:
+    async def hold(
+        self, resource: Any, *, wait: bool, is_task_lock: bool = True
+    ) -> AsyncIterator[bool]:
         """Hold a lock for the duration of the block; see `Node.lock`."""
         owner = self._new_owner(resource)
         if wait and self._is_held_by_caller(owner.key):
@@ -248,6 +263,8 @@ class Locks:
         await self.context.joining.wait()
         await trio.lowlevel.checkpoint()
 
+        if self.refusal is not None:
+            raise ConfigurationError(f"cannot take the lock {safe_repr(resource)}: {self.refusal}")
         if self.warn_if_local:
             self.warn_if_local = False
             host = NodeName(owner.pid.node.name).host
@@ -268,7 +285,8 @@ class Locks:
             try:
                 self.context.processes.add(owner)
                 self._owners[owner.key] = owner
-                held_locks.get().add(owner)
+                if is_task_lock:
+                    held_locks.get().add(owner)
                 with self.work.track(owner.scope), owner.scope:
                     if wait:
                         await self._yield_to_peers(owner)

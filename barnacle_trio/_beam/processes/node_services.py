@@ -159,6 +159,7 @@ class NodeServices:
             case (Atom("draining"), Atom()) if connection is not None:
                 connection.peer_is_draining = True
             case (Atom("leaving"), Atom(detail)) if connection is not None:
+                connection.peer_said_goodbye = True
                 connection.peer_has_left = detail != "crashed"
                 # A failed script or client that no barnacle wants is no loss to the cluster.
                 is_lost = detail == "crashed" and self._is_wanted(peer)

@@ -24,6 +24,7 @@ which failures to log   `logged_failures.py`            `dials.py`
 `listeners.py`         the channels that carry events to users
 `reporter.py`          statistics, log lines and the status, which says who is wanted
 `strategy_service.py`  the background task of a strategy, and the steps of a drain
+`listings.py`          tells the node what discovery lists, for its locks
 `withdrawals.py`       keeps a draining node discoverable while it may own a lock
 `remote_control.py`    the process through which other nodes control a barnacle
 =====================  ======================================================================

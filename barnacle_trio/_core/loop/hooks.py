@@ -11,6 +11,7 @@ from barnacle_trio._base.phase import Phase
 from barnacle_trio._core.transport import unwrap_transport
 from barnacle_trio._status.tracker import Overview
 from .joining import Joining
+from .listings import Listings
 from .withdrawals import Withdrawals
 
 # Returns the error for a call of ``connect`` that was cancelled after the given number of seconds,
@@ -33,6 +34,7 @@ class NodeHooks:
     phase: Phase | None = None
     is_draining: Callable[[NodeName], bool] = lambda _peer: False
     joining: Joining = field(default_factory=Joining)
+    listings: Listings = field(default_factory=Listings)
     withdrawals: Withdrawals = field(default_factory=Withdrawals)
     listens: bool = True  # Whether other nodes can dial this one.
     watch_dial: WatchDial = _watch_nothing

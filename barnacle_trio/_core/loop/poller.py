@@ -79,6 +79,8 @@ class Poller:
         self._emit = emit
         hooks = hooks_of(config.transport, config.local)
         self._joining = hooks.joining
+        self._listings = hooks.listings
+        self._once = once
         traits = traits_of(config.strategy)
         base = unwrap_transport(config.transport)
         self._neighbours = _running_plans.setdefault(id(base), set())
@@ -109,6 +111,8 @@ class Poller:
         with self.reporter.attached(), ExitStack() as stack:
             self._neighbours.add(self._plan)
             stack.callback(self._neighbours.remove, self._plan)
+            if not self._once:
+                stack.enter_context(self._listings.include(self))
             stack.callback(TRANSPORT.reset, TRANSPORT.set(transport))
             if supports(transport, "subscribe"):
                 stack.callback(transport.subscribe(self.connections.on_peer_change))
@@ -150,6 +154,7 @@ class Poller:
             await self.connections.sync(may_trigger_round=False)
         except Exception as error:
             self.connections.record_failed_round()
+            self._listings.record_failure(self, error)
             # The last successful result stays in use.
             if force and isinstance(error, DiscoveryError):
                 self.dials.force()
@@ -157,6 +162,12 @@ class Poller:
 
         # 2. Update the plan. This schedules a dial of each new peer.
         discovery = self.connections.resolve_aliases(discovery)
+        self._listings.record_result(
+            self,
+            discovery,
+            prune_after=self._config.options.prune_after,
+            is_registry=not traits_of(self._config.strategy).lists_reachable,
+        )
         await self.connections.apply_discovery(discovery)
         await self.reporter.record_discovery(discovery, all_peers=force)
         self._has_result = True

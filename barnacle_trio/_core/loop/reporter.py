@@ -13,7 +13,6 @@ import trio
 
 from barnacle_trio._base.errors import (
     DiscoveryError,
-    exception_chain,
     message_for_peers,
     message_of,
     remembered_names,
@@ -25,7 +24,7 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._core.strategy import (
     Discovery,
     DiscoveryWarmingUp,
-    NothingListed,
+    is_nothing_listed,
     strategy_label,
     traits_of,
 )
@@ -325,7 +324,6 @@ class Reporter:
 
         # If a platform lists only the nodes whose status is healthy, its source is empty at a cold
         # start. To report that as a problem would keep it empty.
-        causes = exception_chain(self.stats.last_error)
-        if any(isinstance(cause, NothingListed) for cause in causes):
+        if is_nothing_listed(self.stats.last_error):
             return None
         return now - self._running_since

@@ -99,6 +99,8 @@ class LoopMonitor:
         self._thread = threading.get_ident()
         self._native_thread = threading.get_native_id()
         self._pass = _Pass()
+        self._last_alive_at = self._pass.started  # when the loop or the thread could last tick
+        self._longest_gap = 0.0
         # The lines that run the loop, such as a call of `trio.run`, are always on the stack.
         # This frame is left out, because a reference cycle would keep all of the frames alive.
         stack = thread_frames(sys._getframe(1))
@@ -109,11 +111,25 @@ class LoopMonitor:
         """Record that the loop is running, and return the stall that has just ended, if any."""
         previous = self._pass
         self._pass = _Pass()
+        self._record_alive(self._pass.started)
 
         seconds = self._pass.started - previous.started
         if previous.location is None and seconds < SUSPENDED_THRESHOLD:
             return None
         return LoopStall(seconds, previous.location)
+
+    def take_longest_gap(self) -> float:
+        """Return the longest time, since the last call, in which no tick could be sent.
+
+        The last gap would not do, because the thread of a resumed process ticks immediately.
+        """
+        gap, self._longest_gap = self._longest_gap, 0.0
+        return gap
+
+    def _record_alive(self, now: float) -> None:
+        # In this order, the other thread sees a gap in one of the two attributes.
+        self._longest_gap = max(self._longest_gap, now - self._last_alive_at)
+        self._last_alive_at = now
 
     def check(self, now: float) -> None:
         """If the event loop is blocked, log the cause. Runs in the watchdog thread."""
@@ -132,6 +148,7 @@ class LoopMonitor:
         """If the event loop is blocked, send ticks to the peers. Runs in the watchdog thread."""
         is_blocked = BLOCKED_THRESHOLD <= now - self._pass.started <= MAX_KEEPALIVE_TIME
         if is_blocked and (send := send_from_thread()) is not None:
+            self._record_alive(now)
             for connection in self._peers:
                 if not connection.is_local:
                     connection.writer.tick_from_thread(send)

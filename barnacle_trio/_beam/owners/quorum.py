@@ -1,0 +1,170 @@
+"""Decides whether a node has enough of its cluster to own anything. This module does no I/O.
+
+A node *counts* itself, its connected visible peers, and its missing peers. A peer whose connection
+has ended is *missing* until it is known to have exited. The node is *stopped* while fewer than half
+of the counted nodes are connected. Of two equal halves, the one with the first name continues.
+"""
+
+import math
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from itertools import islice, takewhile
+
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._core.loop.joining import JOIN_DIAL_TIMEOUT
+
+# Seconds for which a closed connection may return. Meanwhile it helps to keep a lock.
+RETURN_TIMEOUT = JOIN_DIAL_TIMEOUT
+# Seconds for which a node must run without being stopped before it forgets a missing peer.
+FORGET_AFTER = 60.0
+# The limit on lost peers, which include the missing ones. The oldest is dropped first.
+MAX_LOST_PEERS = 5000
+
+
+@dataclass(slots=True)
+class _Loss:
+    was_connected: bool  # Otherwise, discovery has only listed the peer.
+    omitted_since: float | None = None
+
+
+class Quorum:
+    """The nodes that one node counts. Call `advance` before reading anything that depends on time.
+
+    With ``can_stop=False``, the node always has enough peers.
+    """
+
+    def __init__(self, local: NodeName, *, can_stop: bool = True) -> None:
+        self._can_stop = can_stop
+        self.connected = {local}
+        # The peers that may still be running, including those that are not counted (any more).
+        self.lost: dict[NodeName, _Loss] = {}
+        # The next three dicts are ordered by their values.
+        self.missing: dict[NodeName, float] = {}  # since when
+        self._returning: dict[NodeName, float] = {}  # until when each helps to keep a lock
+        self.awaited: dict[NodeName, float] = {}  # until when nothing is taken without each
+        self._last_stopped_at = -math.inf
+
+    # -- The rule ----------------------------------------------------------------------------------
+
+    @property
+    def may_keep(self) -> bool:
+        """Whether the node may keep what it owns. If not, it is stopped."""
+        return self._is_enough(self._returning)
+
+    @property
+    def may_take(self) -> bool:
+        """Whether the node may become the owner of something."""
+        return self._is_enough(()) and not self.awaited
+
+    def _is_enough(self, returning: Collection[NodeName]) -> bool:
+        if not self._can_stop:
+            return True
+
+        present = len(self.connected) + len(returning)
+        counted = len(self.connected) + len(self.missing)
+        if 2 * present == counted > 2:
+            first_name = min(*self.connected, *self.missing)
+            return first_name in self.connected or first_name in returning
+        return 2 * present >= counted
+
+    def advance(self, now: float) -> None:
+        """Apply the time limits."""
+        if not self.may_keep:
+            self._last_stopped_at = now
+
+        for deadlines in (self._returning, self.awaited):
+            for name in _due(deadlines, now):
+                del deadlines[name]
+        if self.may_keep and now >= self._last_stopped_at + FORGET_AFTER:
+            for name in _due(self.missing, now - FORGET_AFTER):
+                del self.missing[name]
+
+    # -- Events ------------------------------------------------------------------------------------
+
+    def record_connection(self, name: NodeName, *, counts: bool) -> None:
+        # A peer that does not count is not asked for locks, so it needs time to claim its own.
+        self._remove(name, keep_waiting=not counts and not self.is_only_listed(name))
+        if counts:
+            self.connected.add(name)
+
+    def record_loss(self, name: NodeName, now: float, *, counts: bool, may_return: bool) -> None:
+        """Record the end of a connection to a peer that may still be running.
+
+        ``may_return`` says that the connection was closed, rather than silent.
+        """
+        self._remove(name)
+        self._add_loss(name, _Loss(was_connected=True))
+        if counts:
+            self.missing[name] = now
+            if may_return:
+                self._returning[name] = now + RETURN_TIMEOUT
+
+    def record_exit(self, name: NodeName) -> None:
+        self._remove(name)
+
+    def record_listed(self, names: Iterable[NodeName], now: float) -> None:
+        """Count the peers that discovery lists to a starting node, and that are not connected."""
+        for name in islice(names, MAX_LOST_PEERS):
+            if name not in self.connected and name not in self.lost:
+                self._add_loss(name, _Loss(was_connected=False))
+                self.missing[name] = now
+                self._returning[name] = now + RETURN_TIMEOUT
+                self.wait_for(name, now)
+
+    def record_failed_dial(self, name: NodeName) -> None:
+        """Stop waiting for a listed peer, which stays missing."""
+        if self.is_only_listed(name):
+            self.awaited.pop(name, None)
+
+    def wait_for(self, name: NodeName, now: float) -> None:
+        """Take nothing until a peer that is probably running has had time to connect."""
+        self.awaited.pop(name, None)
+        self.awaited[name] = now + RETURN_TIMEOUT
+
+    def record_listing(self, names: Collection[NodeName]) -> None:
+        """Record a result of discovery, which may be partial."""
+        for name, loss in self.lost.items():
+            if name in names:
+                loss.omitted_since = None
+
+    def drop_omitted(
+        self, is_omitted: Callable[[NodeName], bool], now: float, prune_after: float
+    ) -> list[NodeName]:
+        """Drop the peers that working discovery has omitted for long enough, and return them."""
+        dropped = []
+        for name, loss in tuple(self.lost.items()):
+            if is_omitted(name):
+                if loss.omitted_since is None:
+                    loss.omitted_since = now
+                if now - loss.omitted_since >= prune_after:
+                    self._remove(name)
+                    dropped.append(name)
+        return dropped
+
+    def is_only_listed(self, name: NodeName) -> bool:
+        """Return whether a peer is missing without ever having been connected."""
+        return name in self.lost and not self.lost[name].was_connected
+
+    def _add_loss(self, name: NodeName, loss: _Loss) -> None:
+        if len(self.lost) >= MAX_LOST_PEERS:
+            self._remove(next(iter(self.lost)))
+        self.lost[name] = loss
+
+    def _remove(self, name: NodeName, *, keep_waiting: bool = False) -> None:
+        self.connected.discard(name)
+        self.lost.pop(name, None)
+        self.missing.pop(name, None)
+        self._returning.pop(name, None)
+        if not keep_waiting:
+            self.awaited.pop(name, None)
+
+    @property
+    def next_deadline(self) -> float:
+        """The next time at which a peer stops being awaited, or stops helping to keep a lock."""
+        deadlines = (*islice(self._returning.values(), 1), *islice(self.awaited.values(), 1))
+        return min(deadlines, default=math.inf)
+
+
+def _due(times: dict[NodeName, float], limit: float) -> list[NodeName]:
+    """Return the first keys of an ordered dict, whose times are at most ``limit``."""
+    return list(takewhile(lambda name: times[name] <= limit, times))
