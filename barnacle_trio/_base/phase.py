@@ -27,6 +27,7 @@ class Phase:
         # It leaves new work to other nodes, and tells its peers so. This also happens without a
         # drain, if its servers run in another node's block of `Node.drain_on_signal`.
         self.handing_over = trio.Event()
+        self.drain_deadline = math.inf  # The end of the drain's grace period, on Trio's clock.
         self.is_delivering = False  # It waits for its last messages. Later ones may be lost.
         self.is_disconnecting = False  # It wants no peer any more, and says goodbye.
         self.has_left = False  # It makes no more connections.
@@ -69,6 +70,11 @@ class Phase:
         self.handing_over.set()
         self._update_service()
 
+    def limit_drain(self, deadline: float) -> None:
+        """Record that the grace period of the drain ends no later than ``deadline``."""
+        self.drain_deadline = min(self.drain_deadline, deadline)
+        self._update_service()
+
     def _update_service(self) -> None:
         self.is_out_of_service = self.is_cordoned or self.handing_over.is_set()
         for callback in tuple(self._service_watchers):
@@ -76,7 +82,7 @@ class Phase:
         self._changed.unpark_all()
 
     def watch_service(self, callback: Callable[[], object]) -> None:
-        """Call ``callback`` after each of the three methods above, even if nothing has changed."""
+        """Call ``callback`` after each of the four methods above, even if nothing has changed."""
         self._service_watchers[callback] = None
 
     @contextmanager

@@ -78,7 +78,8 @@ class Drain:
         If all tasks that wait here are cancelled, the grace period ends early.
         """
         now = trio.current_time()
-        self._grace_scope.deadline = min(self._grace_scope.deadline, now + grace)
+        self._node.phase.limit_drain(now + grace)
+        self._grace_scope.deadline = self._node.phase.drain_deadline
         self._linger_scope.deadline = self._cleanup_scope.deadline = self._grace_scope.deadline
         self._refuse_calls_at = min(self._refuse_calls_at, now + grace / 2)
 
@@ -93,6 +94,7 @@ class Drain:
 
     def end_grace(self) -> None:
         """Stop waiting for running calls, and for slow readers."""
+        self._node.phase.limit_drain(trio.current_time())
         for scope in (self._grace_scope, self._linger_scope):
             scope.cancel("all callers of drain were cancelled")
 
