@@ -1,0 +1,88 @@
+"""The types that keys may have, and the shard of each key. No version may change that shard."""
+
+from enum import Enum
+from hashlib import sha256
+from typing import Any, Final, Literal, get_args, get_origin
+from uuid import UUID
+
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._conversion.api import ConversionError, converter_for
+from barnacle_trio._conversion.hints import is_subclass, name_of, unwrap
+from barnacle_trio.etf import Atom
+from barnacle_trio.etf._encode import canonical
+
+SHARD_COUNT: Final = 1024
+MAX_KEY_BYTES: Final = 1024  # of a key's encoding
+_MAX_NESTING: Final = 8  # levels of tuples; an alias can contain itself
+
+# Two values of one of these types are equal exactly if their terms are identical. That is not so
+# for 0.0 and -0.0, for times in two zones, or for a record that gains a field in a deployment.
+_SCALAR_TYPES: Final = (str, bytes, int, UUID, Atom)
+
+
+class KeyType:
+    """Converts the keys of one `Shards`, and finds their shards. Any thread may use it.
+
+    All methods that take a key or a term raise `ConversionError` if it has the wrong type, or
+    exceeds `MAX_KEY_BYTES`.
+    """
+
+    def __init__(self, annotation: Any) -> None:
+        self._converter = converter_for(annotation, is_strict=True)
+        self._structure = _structure_of(annotation)
+        if self._structure is None:
+            raise ConfigurationError(
+                "key_type must be str, bytes, int, UUID, Atom, an Enum, a Literal or a tuple of "
+                f"these, got {name_of(annotation)}, whose equal values could get different "
+                "owners: use an ID, or the value's text"
+            )
+
+    def is_same_as(self, annotation: Any) -> bool:
+        """Return whether an annotation has this type, apart from aliases and constraints."""
+        return bool(_structure_of(annotation) == self._structure)
+
+    def dump(self, key: Any) -> Any:
+        term = self._converter.dump(key)
+        _encode(term)
+        return term
+
+    def load(self, term: Any) -> Any:
+        key = self._converter.load(term)
+        self.encode(key)
+        return key
+
+    def encode(self, key: Any) -> bytes:
+        """Return bytes that are equal for two keys exactly if the keys are equal."""
+        return _encode(self._converter.dump(key))
+
+    def shard_of(self, key: Any) -> int:
+        digest = sha256(_encode(self._converter.dump(key))).digest()
+        return (digest[0] << 8 | digest[1]) % SHARD_COUNT
+
+
+def _encode(term: Any) -> bytes:
+    # The encoder has an error of its own for a huge binary.
+    encoded = term if type(term) is bytes and len(term) > MAX_KEY_BYTES else canonical(term)
+    if len(encoded) > MAX_KEY_BYTES:
+        raise ConversionError(
+            f"expected a key whose encoding has at most {MAX_KEY_BYTES} bytes, got one of "
+            f"{len(encoded)}: use an ID or a hash of the value"
+        )
+    return encoded
+
+
+def _structure_of(annotation: Any, depth: int = 0) -> Any:
+    """Return a comparable form of a key's type, or None if keys cannot have this type."""
+    annotation = unwrap(annotation)
+    arguments = get_args(annotation)
+    if annotation in _SCALAR_TYPES or is_subclass(annotation, Enum):
+        return annotation
+
+    if get_origin(annotation) is Literal:
+        # True and 1 are equal, but their terms differ.
+        return annotation if len(set(arguments)) == len(arguments) else None
+
+    if get_origin(annotation) is tuple and arguments and depth < _MAX_NESTING:
+        items = [item if item is ... else _structure_of(item, depth + 1) for item in arguments]
+        return None if None in items else tuple(items)
+    return None

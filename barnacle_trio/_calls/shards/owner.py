@@ -1,0 +1,363 @@
+"""A worker's side of one `Shards`: which shards it wants, and where it sends the other calls."""
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from contextvars import Context
+from heapq import nsmallest
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Protocol
+
+import trio
+
+from barnacle_trio._base.formatting import safe_repr
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.peers import PeerTable
+from barnacle_trio._beam.owners.cluster import ClusterServices
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._calls.jobs.protocol import SCOPE
+from barnacle_trio._core.loop.joining import Joining
+from barnacle_trio._execution.executors import Executors
+from barnacle_trio._execution.failure import Failure
+from barnacle_trio.etf import Atom
+from .blocks import BlockTable
+from .declaration import Shards
+from .failures import FailureTotals, describe_crash_loop
+from .keys import SHARD_COUNT
+from .shard import Shard, Stage
+from .snapshot import MAX_LISTED_KEYS, Blocker, ShardsSnapshot
+from .tickets import Pin, Ticket
+from .view import ShardView, shards_group
+
+logger = logging.getLogger("barnacle_trio.node")
+
+LOCK_TAG = Atom("barnacle_shard")
+
+
+class Host(Protocol):
+    """The parts of `Runtime` that an owner uses."""
+
+    name: NodeName
+    nursery: trio.Nursery
+    joining: Joining
+    peers: PeerTable
+    processes: Processes
+    groups: Groups
+    executors: Executors
+    cluster: ClusterServices
+
+    def check_open(self) -> None: ...
+
+
+class ShardOwner:
+    """The shards of one `Shards` on one node. All servers of these shards there share it.
+
+    Attributes:
+      tables: the blocks of the implementation, and the tasks of each call of `Node.run_sharded`.
+      call_table: the one among them whose blocks the calls need.
+      release_callbacks: called whenever `holds_shards` has become false.
+    """
+
+    def __init__(self, shards: Shards[Any], view: ShardView, host: Host) -> None:
+        self.shards = shards
+        self.view = view
+        self.concurrency = shards.concurrency
+        self.by_index = [Shard(index, self) for index in range(SHARD_COUNT)]
+        self.tables: list[BlockTable] = []
+        self.call_table: BlockTable | None = None
+        self.totals = FailureTotals()
+        self.release_callbacks: dict[Callable[[], object], None] = {}
+
+        self._host = host
+        self._phase = host.processes.phase
+        self._log = RateLimitedLogger(logger)
+        self._servers = 0
+        self._held = 0
+        self._has_started = False  # It has met its peers, so it knows which shards it wants.
+        self._is_member = False
+        self._is_running = False
+        self._changed = trio.Event()
+        self._released = trio.Event()
+
+    # -- Servers -----------------------------------------------------------------------------------
+
+    @property
+    def has_servers(self) -> bool:
+        return self._servers > 0
+
+    @property
+    def holds_shards(self) -> bool:
+        return self._held > 0
+
+    def add_server(self) -> None:
+        self._servers += 1
+        self._wake()
+        if not self._is_running:
+            self._is_running = True
+            # The locks belong to the node, and not to the call or the task that has led here.
+            name = f"own the shards {self.shards.name}"
+            Context().run(self._host.nursery.start_soon, self._run, name=name)
+
+    def remove_server(self) -> None:
+        """Without a server, give up all shards immediately."""
+        self._servers -= 1
+        if not self._servers:
+            self._update_membership()
+            for shard in self.by_index:
+                shard.set_wanted(False)
+                shard.abort("this node no longer serves the shards")
+            self._wake()
+
+    async def wait_released(self) -> None:
+        """Wait until the node holds no shard, or has a server again."""
+        while self._held and not self._servers:
+            await self._released.wait()
+
+    async def wait_closed(self) -> None:
+        """Wait until the node has drained or is closed."""
+        await self._phase.wait_closed()
+
+    def add_table(self, table: BlockTable) -> None:
+        self.tables.append(table)
+        if table.serves_calls:
+            self.call_table = table
+        for shard in self.by_index:
+            if shard.is_serving:
+                table.shard_started(shard.index)
+
+    def remove_table(self, table: BlockTable) -> None:
+        self.tables.remove(table)
+        if table.serves_calls:
+            self.call_table = None
+            for shard in self.by_index:
+                shard.advance_all()
+
+    # -- Calls -------------------------------------------------------------------------------------
+
+    def admit(self, ticket: Ticket) -> None:
+        """Admit, redirect or fail a call, now or later; see `Ticket`."""
+        key = ticket.key
+        if ticket.callers and not ticket.is_stream and self.shards._key_id(key) in ticket.callers:
+            ticket.on_failure(Failure.capture(self._own_key_error(key)))
+            return
+
+        if self.call_table is not None and (block := self.call_table.blocks.get(key)) is not None:
+            ticket.shard = block.shard.index
+        else:
+            ticket.shard = self.shards._keys.shard_of(key)
+        self.by_index[ticket.shard].admit(ticket)
+
+    def release(self, ticket: Ticket) -> None:
+        """Withdraw a call that waits, or report that its code has ended. Repeats do nothing."""
+        self.by_index[ticket.shard].release(ticket)
+
+    def _own_key_error(self, key: Any) -> RuntimeError:
+        return RuntimeError(
+            f"a call for the key {safe_repr(key)} of {self.shards.name!r} has led to another call "
+            "for that key, which would wait for its own caller: call the code directly instead"
+        )
+
+    def redirect(self, shard: Shard, ticket: Ticket) -> bool:
+        """Redirect a call whose shard this node does not hold. Return False if it waits here."""
+        if not self._has_started and not self._phase.is_out_of_service:
+            return False
+
+        chosen = self.view.chosen(shard.index)
+        holder = self._other_holder(shard.index)
+        # A holder that is giving the shard up may be waiting for the caller of a nested call.
+        if holder is not None and ticket.callers and not ticket.is_stream:
+            ticket.on_redirect(holder)
+        elif chosen == self._host.name:
+            return False
+        else:
+            ticket.on_redirect(holder if holder in self.view.workers else chosen)
+        return True
+
+    def _other_holder(self, index: int) -> NodeName | None:
+        holder = self._host.cluster.locks.holder(self._lock_name(index))
+        return holder if holder in self._host.peers else None
+
+    def describe_wait(self, ticket: Ticket) -> str | None:
+        """Return why a call waits for its shard, or None if it only waits for its key."""
+        shard = self.by_index[ticket.shard]
+        local = self._host.name
+        if shard.is_serving:
+            return None
+        if shard.stage is not Stage.ABSENT:
+            keys = shard.blocking_keys()
+            blocker = f", which waits for the key {safe_repr(keys[0])}" if keys else ""
+            return f"{local} is handing over the key's shard{blocker}"
+        if (stop := self._host.cluster.quorum.stop) is not None:
+            return f"{local} is stopped: {stop.reason}"
+        holder = self._host.cluster.locks.holder(self._lock_name(shard.index))
+        if holder is None or holder == local:
+            return f"{local} is waiting for its peers to grant the key's shard"
+        if holder in self._host.peers:
+            return f"{holder} has not handed over the key's shard yet"
+        return f"the key's owner {holder} is missing, and may still be running"
+
+    def pin(self, on_broken: Callable[[], object] | None = None) -> Pin:
+        """Pin the shards that this node serves, wants, and has opened all listed keys of."""
+        table = self.call_table
+        settled = [
+            shard
+            for shard in self.by_index
+            if shard.is_serving
+            and shard.is_wanted
+            and (table is None or table.is_settled(shard.index))
+        ]
+        pin = Pin(self, frozenset(shard.index for shard in settled), self._unpin, on_broken)
+        for shard in settled:
+            shard.pins[pin] = None
+        return pin
+
+    def _unpin(self, pin: Pin) -> None:
+        for index in pin.shards:
+            self.by_index[index].unpin(pin)
+
+    # -- Ownership ---------------------------------------------------------------------------------
+
+    @trio.lowlevel.enable_ki_protection
+    async def _run(self) -> None:
+        """Follow the workers and this node's state, until no server is left."""
+        host = self._host
+        quorum = host.cluster.quorum
+        self.view.watchers[self._wake] = None
+        quorum.change_callbacks.add(self._wake)
+        try:
+            with (
+                quorum.needed(),
+                self._phase.watching_service(self._on_service_change),
+                host.processes.work.counted(lambda: self._held),  # A drain waits for these.
+            ):
+                await self._meet_peers()
+                while self._servers or self._held:
+                    self._changed = trio.Event()
+                    self._update_membership()
+                    self._update_shards()
+                    await self._changed.wait()
+        finally:
+            self._is_running = False
+            del self.view.watchers[self._wake]
+            quorum.change_callbacks.discard(self._wake)
+
+    async def _meet_peers(self) -> None:
+        """Wait for the other workers, or a starting node would reach for all shards."""
+        try:
+            await self._host.joining.wait()
+        except trio.ClosedResourceError:
+            return
+        await self._host.groups.scope(SCOPE).wait_for_discovery()
+        self._has_started = True
+
+    def _wake(self) -> None:
+        self._changed.set()
+
+    def _on_service_change(self) -> None:
+        self._update_membership()  # Callers must hear this before the first redirect.
+        self._wake()
+
+    def _is_in_service(self) -> bool:
+        cluster = self._host.cluster
+        if self._phase.is_out_of_service or self._phase.is_closed or cluster.work.stopped:
+            return False
+        return self._has_started and self._servers > 0 and not cluster.quorum.is_stopped
+
+    def _update_membership(self) -> None:
+        if self._is_in_service() != self._is_member:
+            self._is_member = not self._is_member
+            scope = self._host.groups.scope(SCOPE)
+            change = scope.join if self._is_member else scope.leave
+            change(scope.pid, shards_group(self.shards.name))
+
+    def _update_shards(self) -> None:
+        local = self._host.name
+        for shard, chosen in zip(self.by_index, self.view.placement, strict=True):
+            shard.set_wanted(chosen == local)
+            if shard.is_wanted and not shard.has_task:
+                shard.has_task = True
+                self._host.nursery.start_soon(shard.run, name=f"hold a shard of {self.shards.name}")
+            if shard.stage is Stage.ABSENT:
+                shard.readmit_waiting()
+
+    def _lock_name(self, index: int) -> Any:
+        return (LOCK_TAG, self.shards.name.encode(), index)
+
+    def hold_lock(self, index: int) -> AbstractAsyncContextManager[object]:
+        return self._host.cluster.locks.hold(self._lock_name(index), wait=True, is_task_lock=False)
+
+    @contextmanager
+    def holding(self) -> Iterator[None]:
+        """Enclose the time for which a shard is held. A drain or a cordon waits for its end."""
+        self._held += 1
+        try:
+            with self._phase.owning_work():
+                yield
+        finally:
+            self._held -= 1
+            if not self._held:
+                self._released.set()
+                self._released = trio.Event()
+                self._wake()
+                self._host.processes.work.progressed()
+                for callback in tuple(self.release_callbacks):
+                    callback()
+
+    @property
+    def grace_deadline(self) -> float:
+        """When the grace period of a drain or a cordon ends. It is infinite without one."""
+        return min(self._phase.cordon_deadline, self._phase.drain_deadline)
+
+    def report_loss(self, error: BaseException) -> None:
+        self._log.warning(
+            "%s has lost shards of %r, and cancelled their calls and keys: %s",
+            self._host.name,
+            self.shards.name,
+            error,
+        )
+
+    def report_overdue(self, what: str, key: Any) -> None:
+        self._log.warning(
+            "%s is handing over shards of %r, and cancels %s of the key %s, whose time is up",
+            self._host.name,
+            self.shards.name,
+            what,
+            safe_repr(key),
+        )
+
+    # -- The status --------------------------------------------------------------------------------
+
+    def snapshot(self) -> ShardsSnapshot:
+        absent = [shard for shard in self.by_index if shard.stage is Stage.ABSENT]
+        acquiring = [shard for shard in absent if shard.is_wanted]
+        releasing = [
+            shard for shard in self.by_index if shard.stage in (Stage.FINISHING, Stage.CLOSING)
+        ]
+        blockers = (
+            Blocker(safe_repr(key), shard.changed_at)
+            for shard in sorted(releasing, key=attrgetter("changed_at"))
+            for key in shard.blocking_keys()
+        )
+        loops = [loop for table in self.tables for loop in table.failures.crash_loops()]
+        oldest_loops = nsmallest(MAX_LISTED_KEYS, loops, key=lambda loop: loop[1].started_at)
+        shares = Counter(self.view.placement)
+        return ShardsSnapshot(
+            name=self.shards.name,
+            workers={worker: shares[worker] for worker in self.view.workers},
+            wanted=sum(shard.is_wanted for shard in self.by_index),
+            owned=self._held,
+            open_keys=sum(len(table.entries) for table in self.tables),
+            releasing=len(releasing),
+            acquiring=len(acquiring),
+            acquiring_since=min((shard.changed_at for shard in acquiring), default=None),
+            blockers=list(islice(blockers, MAX_LISTED_KEYS)),
+            failed_exits=self.totals.failed_exits,
+            last_failed_exit=self.totals.last_failed_exit,
+            crashing=[describe_crash_loop(*loop) for loop in oldest_loops],
+            crashing_count=len(loops),
+            crashes=self.totals.crashes,
+        )

@@ -1,0 +1,184 @@
+"""The shards of one node: its views as a caller, and its owners as a worker."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from inspect import isasyncgenfunction, isgeneratorfunction
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from barnacle_trio._base.background import open_background
+from barnacle_trio._base.callables import accepts_one_argument, function_name, redacted_repr
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._calls.jobs.protocol import SCOPE
+from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
+from .blocks import BlockTable
+from .declaration import Shards
+from .failures import KeyFailures
+from .listing import Listing
+from .open_keys import OpenKeys
+from .owner import Host, ShardOwner
+from .runners import BlockRunner, KeysRunner, Runner, TaskRunner
+from .tickets import current_owners
+from .view import ShardView
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+class ShardService:
+    """Creates the views and the owners of one node.
+
+    Args:
+      host: the node.
+      owners: where to list the owner of each `Shards`, by name, while it has a server.
+    """
+
+    def __init__(self, host: Host, owners: dict[str, ShardOwner]) -> None:
+        self._host = host
+        self._owners = owners
+        self._views: dict[str, ShardView] = {}
+
+    def view(self, shards: Shards[Any]) -> ShardView:
+        view = self._views.get(shards.name)
+        if view is None:
+            view = self._views[shards.name] = ShardView(shards.name, self._host.groups.scope(SCOPE))
+        return view
+
+    @contextmanager
+    def as_current(self) -> Iterator[None]:
+        """Make `OpenKeys` show this node's keys, in the block and in the calls that it starts."""
+        token = current_owners.set(self._owners)
+        try:
+            yield
+        finally:
+            current_owners.reset(token)
+
+    @asynccontextmanager
+    async def attach(
+        self,
+        shards: Shards[Any],
+        open_keys: OpenKeys[Any, Any] | None = None,
+        *,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> AsyncIterator[ShardOwner]:
+        """Make this node a worker of the shards for the duration of the block.
+
+        With ``open_keys``, calls wait for the blocks of their keys, which run on ``loop``. The exit
+        cancels these blocks. The last exit also gives up the shards, and waits until all tickets
+        have been released.
+
+        Raises:
+          ConfigurationError: the node refuses locks, serves another `Shards` of this name, or
+            already has an implementation of it.
+        """
+        owner = self._owner_of(shards)
+        if open_keys is not None and owner.call_table is not None:
+            raise ConfigurationError(
+                f"a node can serve only one implementation of {shards!r}: serve it once, and let "
+                "one state hold everything that a key needs"
+            )
+
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self.as_current())
+            await stack.enter_async_context(self._serving(owner))
+            if open_keys is not None:
+                runner = BlockRunner(open_keys._open_key, self._host.executors, loop)
+                table = await stack.enter_async_context(
+                    self._open_table(owner, runner, open_keys._listing, loop, serves_calls=True)
+                )
+                stack.enter_context(open_keys._served_by(owner, table.entries))
+            yield owner
+
+    async def run_sharded(
+        self,
+        shards: Shards[Any],
+        task: Callable[[Any], object],
+        keys: object,
+        *,
+        loop: asyncio.AbstractEventLoop | None = None,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Implement `Node.run_sharded`."""
+        self._host.check_open()
+        if not isinstance(shards, Shards):
+            raise ConfigurationError(f"shards must be a Shards, got {redacted_repr(shards)}")
+        _check_task(task)
+        listing = Listing(shards._keys, keys)
+        runner = TaskRunner(task, self._host.executors, loop)
+
+        async with (
+            self.attach(shards) as owner,
+            self._open_table(owner, runner, listing, loop, serves_calls=False),
+        ):
+            task_status.started()
+            await owner.wait_closed()
+
+    def _owner_of(self, shards: Shards[Any]) -> ShardOwner:
+        if (refusal := self._host.cluster.locks.refusal) is not None:
+            raise ConfigurationError(f"cannot serve {shards!r}, which needs locks: {refusal}")
+
+        owner = self._owners.get(shards.name)
+        if owner is None:
+            return ShardOwner(shards, self.view(shards), self._host)
+        if owner.shards != shards:
+            raise ConfigurationError(
+                f"this node already serves {owner.shards!r}, got {shards!r} of the same name: "
+                "declare it once, or rename one of the two"
+            )
+        return owner
+
+    @asynccontextmanager
+    async def _serving(self, owner: ShardOwner) -> AsyncIterator[None]:
+        self._owners[owner.shards.name] = owner
+        owner.add_server()
+        try:
+            yield
+        finally:
+            owner.remove_server()
+            with trio.CancelScope(shield=True):
+                await owner.wait_released()
+            if not owner.has_servers and self._owners.get(owner.shards.name) is owner:
+                del self._owners[owner.shards.name]
+
+    @asynccontextmanager
+    async def _open_table(
+        self,
+        owner: ShardOwner,
+        runner: Runner,
+        listing: Listing,
+        loop: asyncio.AbstractEventLoop | None,
+        *,
+        serves_calls: bool,
+    ) -> AsyncIterator[BlockTable]:
+        name = owner.shards.name
+        failures = KeyFailures(name, runner.name, owner.totals)
+        token = cleanup_log.set(FailureLog(name, "cancelled key", is_remote_function=True))
+        table = BlockTable(runner, listing, owner.by_index, failures, serves_calls=serves_calls)
+        cleanup_log.reset(token)
+
+        owner.add_table(table)
+        try:
+            async with open_background(f"the keys of {name}") as nursery:
+                nursery.start_soon(table.run_timer)
+                if listing.function is not None:
+                    keys = KeysRunner(listing.function, self._host.executors, loop)
+                    nursery.start_soon(table.poll, keys)
+                yield table
+        finally:
+            table.stop("this node no longer serves the keys")
+            with trio.CancelScope(shield=True):
+                await table.wait_stopped()
+            owner.remove_table(table)
+
+
+def _check_task(task: object) -> None:
+    expected = "task must be a function that takes a key"
+    if not accepts_one_argument(task):
+        raise ConfigurationError(f"{expected}, got {redacted_repr(task)}")
+    if isasyncgenfunction(task) or isgeneratorfunction(task):
+        raise ConfigurationError(
+            f"{expected}, but {function_name(task)} is a generator: remove its `yield`"
+        )

@@ -1,0 +1,360 @@
+"""One shard on one worker: its lock, the admission of its calls, and its hand-over.
+
+A ticket passes two gates. It waits in the shard until this node serves the shard, and then in its
+key's queue until the key is open and has a free turn.
+"""
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from enum import Enum, auto
+from typing import Any, Protocol
+
+import trio
+
+from barnacle_trio._base.errors import BarnacleError
+from barnacle_trio._execution.failure import Failure
+from .blocks import Block, BlockTable
+from .tickets import Pin, Ticket
+from .turns import KeyQueue
+
+# Seconds for each of the two steps of a hand-over, unless a drain or a cordon sets the time.
+HAND_OVER_STEP_TIMEOUT = 10.0
+LOCK_RETRY_DELAY = 0.1  # Seconds until a lock that has failed is requested again.
+
+
+class Stage(Enum):
+    ABSENT = auto()  # This node does not hold the lock.
+    SERVING = auto()
+    FINISHING = auto()  # The running calls finish. Only nested calls are admitted.
+    CLOSING = auto()  # The keys close, or were cancelled. Nothing is admitted.
+
+
+class Worker(Protocol):
+    """The part of `ShardOwner` that its shards use."""
+
+    concurrency: int
+    call_table: BlockTable | None
+    tables: list[BlockTable]
+
+    @property
+    def grace_deadline(self) -> float: ...
+    def hold_lock(self, index: int) -> AbstractAsyncContextManager[object]: ...
+    def holding(self) -> AbstractContextManager[None]: ...
+    def redirect(self, shard: Shard, ticket: Ticket) -> bool: ...
+    def report_loss(self, error: BaseException) -> None: ...
+    def report_overdue(self, what: str, key: Any) -> None: ...
+
+
+class Shard:
+    """The state of one shard on this node. `run` takes its lock while `is_wanted` is true."""
+
+    def __init__(self, index: int, worker: Worker) -> None:
+        self.index = index
+        self.stage = Stage.ABSENT
+        self.is_wanted = False
+        self.has_task = False
+        self.changed_at = 0.0  # when the acquisition or the hand-over began
+        self.pins: dict[Pin, None] = {}
+        self.blocks: dict[Block, None] = {}
+
+        self._worker = worker
+        self._waiting: OrderedDict[Ticket, None] = OrderedDict()
+        self._queues: dict[Any, KeyQueue] = {}
+        self._running: dict[Ticket, None] = {}
+        self._admits_all_nested = False
+        self._nursery: trio.Nursery
+        self._abort_scope: trio.CancelScope | None = None
+        self._sleeper: trio.CancelScope | None = None
+
+    @property
+    def is_serving(self) -> bool:
+        return self.stage is Stage.SERVING
+
+    def is_in_use(self, key: Any) -> bool:
+        return key in self._queues
+
+    def blocking_keys(self) -> list[Any]:
+        """Return keys whose code a hand-over is waiting for."""
+        keys = [ticket.key for ticket in self._running]
+        if self.stage is Stage.CLOSING:
+            keys += (block.key for block in self.blocks)
+        return list(dict.fromkeys(keys))
+
+    # -- Admission ---------------------------------------------------------------------------------
+
+    def admit(self, ticket: Ticket) -> None:
+        if self.stage is Stage.SERVING or self._admits_nested(ticket):
+            queue = self._queues.get(ticket.key)
+            if queue is None:
+                queue = self._queues[ticket.key] = KeyQueue(self._worker.concurrency)
+            queue.add(ticket)
+            self._advance(ticket.key, queue)
+        elif self.stage is not Stage.ABSENT or not self._worker.redirect(self, ticket):
+            self._waiting[ticket] = None
+
+    def release(self, ticket: Ticket) -> None:
+        self._running.pop(ticket, None)
+        if self.stage is not Stage.SERVING:
+            self._waiting.pop(ticket, None)
+            self.wake()
+        if (queue := self._queues.get(ticket.key)) is not None:
+            queue.remove(ticket)
+            self._advance(ticket.key, queue)
+
+    def unpin(self, pin: Pin) -> None:
+        self.pins.pop(pin, None)
+        if self.stage is not Stage.SERVING:
+            self.wake()
+
+    def readmit_waiting(self) -> None:
+        """Decide again about the tickets that wait for the shard."""
+        for ticket in tuple(self._waiting):
+            if ticket in self._waiting:  # The callback of another one may have withdrawn it.
+                del self._waiting[ticket]
+                self.admit(ticket)
+
+    def _admits_nested(self, ticket: Ticket) -> bool:
+        """Return whether a hand-over lets a call in, because it may be waiting for its caller."""
+        if self.stage is not Stage.FINISHING or ticket.is_stream or not ticket.callers:
+            return False
+        if self.pins:
+            return True
+        # A steady load of nested calls must not keep the shard busy. If each shard admits the calls
+        # that are deeper than one of its own, shards cannot wait for each other in a circle. They
+        # still can through the turn of a key, so the second half of the time admits all.
+        depth = math.inf if self._admits_all_nested else len(ticket.callers)
+        return any(len(running.callers) < depth for running in self._running)
+
+    def _advance(self, key: Any, queue: KeyQueue) -> None:
+        """Admit the tickets of a key that may run now, and open the key if they need that."""
+        if queue.is_advancing:
+            return
+
+        queue.is_advancing = True
+        while queue.has_waiting and self._is_open(key, queue):
+            if (ticket := queue.start_next()) is None:
+                break
+            self._running[ticket] = None
+            ticket.on_admit()
+        queue.is_advancing = False
+
+        if not queue.running and not queue.has_waiting:
+            del self._queues[key]
+            table = self._worker.call_table
+            if table is not None and (block := table.blocks.get(key)) is not None:
+                if self.stage is Stage.CLOSING:
+                    block.close()
+                else:
+                    table.mark_idle(block)
+
+    def _is_open(self, key: Any, queue: KeyQueue) -> bool:
+        """Return whether a key's calls can run. If the key has no block, start to open it."""
+        table = self._worker.call_table
+        if table is None:
+            return True
+        if (block := table.blocks.get(key)) is not None:
+            table.mark_busy(block)
+            return block.is_open
+
+        # A call that still runs may have the state of the previous block.
+        while queue.has_waiting and not queue.running:
+            if (failure := table.open_for_call(self, key)) is None:
+                break
+            self._fail_waiting(queue, failure)
+        return False
+
+    def _fail_waiting(self, queue: KeyQueue, failure: Failure) -> None:
+        for ticket in queue.take_waiting():
+            ticket.on_failure(failure)
+
+    def advance_all(self) -> None:
+        for key in tuple(self._queues):
+            self._advance_key(key)
+
+    def _advance_key(self, key: Any) -> None:
+        if (queue := self._queues.get(key)) is not None:
+            self._advance(key, queue)
+
+    # -- Reports from blocks -----------------------------------------------------------------------
+
+    def start_task(self, function: Callable[..., Any], *args: Any, name: str) -> None:
+        self._nursery.start_soon(function, *args, name=name)
+
+    def block_opened(self, block: Block) -> None:
+        if block.table.serves_calls:
+            self._advance_key(block.key)
+
+    def block_broke(self, block: Block) -> None:
+        """Cancel whatever uses the state of a block that ends without being asked to."""
+        if block.table.serves_calls:
+            queue = self._queues.get(block.key)
+            self._cancel(queue.running if queue else {}, "the block of the key has ended")
+            self._break_pins()
+
+    def block_ended(self, block: Block, entry_failure: Failure | None) -> None:
+        if block.table.serves_calls and (queue := self._queues.get(block.key)) is not None:
+            if entry_failure is not None:
+                self._fail_waiting(queue, entry_failure)
+            self._advance_key(block.key)
+        if self.stage is not Stage.SERVING:
+            self.wake()
+
+    # -- Ownership ---------------------------------------------------------------------------------
+
+    def set_wanted(self, is_wanted: bool) -> None:
+        was_wanted, self.is_wanted = self.is_wanted, is_wanted
+        if self.stage is Stage.ABSENT:
+            if is_wanted and not was_wanted:
+                self.changed_at = trio.current_time()
+            elif not is_wanted:
+                self.abort("this node no longer wants the shard")
+        elif not (is_wanted and self.stage is Stage.SERVING):
+            self.wake()  # The deadline of its hand-over may have changed, too.
+
+    def abort(self, reason: str) -> None:
+        """Give up the shard without a hand-over."""
+        if self._abort_scope is not None:
+            self._abort_scope.cancel(reason)
+        if self.stage is not Stage.ABSENT:
+            self._cancel_everything(reason)
+
+    def wake(self) -> None:
+        """Make the shard's task check the condition and the deadline that it waits for."""
+        if self._sleeper is not None:
+            self._sleeper.cancel()
+
+    @trio.lowlevel.enable_ki_protection
+    async def run(self) -> None:
+        """Take the lock and serve the shard, until this node no longer wants it."""
+        try:
+            while self.is_wanted:
+                try:
+                    with trio.CancelScope() as self._abort_scope:
+                        async with self._worker.hold_lock(self.index):
+                            await self._own()
+                except BarnacleError as error:
+                    self._worker.report_loss(error)
+                    await trio.sleep(LOCK_RETRY_DELAY)
+                except trio.ClosedResourceError:
+                    return
+                finally:
+                    self._abort_scope = None
+                self.readmit_waiting()
+        finally:
+            self.has_task = False
+
+    async def _own(self) -> None:
+        """Serve the shard and hand it over. This ends only when all of its user code has ended."""
+        with self._worker.holding():
+            try:
+                # The blocks are children of this task, so a loss of the lock cancels them directly.
+                async with trio.open_nursery() as self._nursery:
+                    try:
+                        await self._serve_until_unwanted()
+                        await self._close_keys()
+                    finally:
+                        self._cancel_everything("the shard was lost")
+                        with trio.CancelScope(shield=True):
+                            await self._wait(self._has_ended)
+            finally:
+                self.stage = Stage.ABSENT
+                self.changed_at = trio.current_time()
+                for table in self._worker.tables:
+                    table.shard_ended(self.index)
+
+    async def _serve_until_unwanted(self) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        while self.is_wanted:  # It can be wanted again while its calls finish.
+            self.stage = Stage.SERVING
+            for table in self._worker.tables:
+                table.shard_started(self.index)
+            self.readmit_waiting()
+            await self._wait(lambda: not self.is_wanted)
+            await trio.lowlevel.checkpoint_if_cancelled()
+            await self._finish_calls()
+            await trio.lowlevel.checkpoint_if_cancelled()
+
+    async def _finish_calls(self) -> None:
+        self._begin(Stage.FINISHING)
+        self._admits_all_nested = False
+        streams = {ticket: None for ticket in self._running if ticket.is_stream}
+        self._cancel(streams, "the key is moving to another node")
+        self.readmit_waiting()
+
+        def is_done() -> bool:
+            return self.is_wanted or not (self._running or self.pins)
+
+        if not await self._wait(is_done, lambda: (self.changed_at + self._calls_deadline()) / 2):
+            self._admits_all_nested = True
+            self.readmit_waiting()
+            await self._wait(is_done, self._calls_deadline)
+
+    def _calls_deadline(self) -> float:
+        grace_deadline = self._worker.grace_deadline
+        if grace_deadline == math.inf:
+            return self.changed_at + HAND_OVER_STEP_TIMEOUT
+        # The rest of the grace period is for the exits.
+        return (self.changed_at + grace_deadline) / 2 if self.blocks else grace_deadline
+
+    async def _close_keys(self) -> None:
+        self._begin(Stage.CLOSING)
+        if self._running:
+            self._worker.report_overdue("a call", next(iter(self._running)).key)
+        self._cancel(self._running, "the time for the hand-over of the key has ended")
+        self._break_pins()
+        for block in tuple(self.blocks):
+            # The others close when their calls have ended.
+            if not (block.table.serves_calls and self.is_in_use(block.key)):
+                block.close()
+
+        step_deadline = trio.current_time() + HAND_OVER_STEP_TIMEOUT
+
+        def deadline() -> float:
+            grace_deadline = self._worker.grace_deadline
+            return step_deadline if grace_deadline == math.inf else grace_deadline
+
+        if not await self._wait(self._has_ended, deadline) and self.blocks:
+            self._worker.report_overdue("the exit", next(iter(self.blocks)).key)
+
+    def _begin(self, stage: Stage) -> None:
+        """Enter a stage of the hand-over. The tickets that wait for keys go back to the shard."""
+        if self.stage in (Stage.ABSENT, Stage.SERVING):
+            self.changed_at = trio.current_time()
+        self.stage = stage
+        older = [ticket for queue in self._queues.values() for ticket in queue.take_waiting()]
+        self._waiting = OrderedDict.fromkeys([*older, *self._waiting])
+        self.advance_all()
+
+    def _cancel_everything(self, reason: str) -> None:
+        for block in tuple(self.blocks):
+            block.cancel(reason)
+        self._begin(Stage.CLOSING)
+        self._cancel(self._running, reason)
+        self._break_pins()
+
+    def _cancel(self, tickets: dict[Ticket, None], reason: str) -> None:
+        for ticket in tuple(tickets):
+            if ticket in self._running and not ticket.is_cancelled:
+                ticket.is_cancelled = True
+                ticket.on_cancel(reason)
+
+    def _break_pins(self) -> None:
+        for pin in tuple(self.pins):
+            pin.mark_broken()
+
+    def _has_ended(self) -> bool:
+        return not (self._running or self.blocks or self.pins)
+
+    async def _wait(
+        self, is_done: Callable[[], bool], deadline: Callable[[], float] = lambda: math.inf
+    ) -> bool:
+        """Wait until ``is_done()``, and return False if the deadline comes first."""
+        while not is_done():
+            if trio.current_time() >= deadline():
+                return False
+            with trio.move_on_at(deadline()) as self._sleeper:
+                await trio.sleep_forever()
+            self._sleeper = None
+        return True

@@ -1,0 +1,99 @@
+"""The claims that keep a shard on its node while user code runs: tickets and pins."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from barnacle_trio._base.names import NodeName
+    from barnacle_trio._execution.failure import Failure
+
+# The `ShardOwner`s, by name, of the node that runs the current call.
+current_owners: ContextVar[Mapping[str, object] | None] = ContextVar("shard owners", default=None)
+# The pin under which the current call runs.
+current_pin: ContextVar[Pin | None] = ContextVar("pin", default=None)
+
+
+class Ticket:
+    """One call's or stream's request to run for a key. A server subclasses it.
+
+    `ShardOwner.admit` leads to exactly one call of `on_admit`, `on_redirect` or `on_failure`,
+    unless the ticket is withdrawn first. The callbacks run in the event loop, in any task and
+    context, and must not raise.
+
+    Args:
+      key: the key, as the function receives it.
+      callers: the `Shards._key_id` of each call by key that waits for this one.
+      is_stream: whether to take no turn of the key, and to be cancelled as a hand-over starts.
+    """
+
+    __slots__ = ("callers", "is_cancelled", "is_stream", "key", "shard")
+
+    def __init__(self, key: Any, callers: tuple[bytes, ...] = (), is_stream: bool = False) -> None:
+        self.key = key
+        self.callers = callers
+        self.is_stream = is_stream
+        # The owner sets these two.
+        self.shard = 0
+        self.is_cancelled = False
+
+    def on_admit(self) -> None:
+        """Start the call, and pass this ticket to `ShardOwner.release` when its code has ended."""
+        raise NotImplementedError
+
+    def on_redirect(self, node: NodeName | None) -> None:
+        """Send the call to the node with this name. None means that no worker is in service."""
+        raise NotImplementedError
+
+    def on_failure(self, failure: Failure) -> None:
+        """Fail the call without running it. The failure needs no log line."""
+        raise NotImplementedError
+
+    def on_cancel(self, reason: str) -> None:
+        """Cancel the admitted call. The shard still waits for its release."""
+        raise NotImplementedError
+
+
+class Pin:
+    """Keeps some shards on this node, and their keys open, like a running call in each of them.
+
+    Attributes:
+      owner: the `ShardOwner` of the shards.
+      shards: their numbers.
+      is_intact: false once a shard or an open key was lost. Any thread may read it.
+    """
+
+    def __init__(
+        self,
+        owner: object,
+        shards: frozenset[int],
+        on_release: Callable[[Pin], None],
+        on_broken: Callable[[], object] | None,
+    ) -> None:
+        self.owner = owner
+        self.shards = shards
+        self.is_intact = True
+        self._on_release = on_release
+        self._on_broken = on_broken
+
+    def release(self) -> None:
+        """Let the shards move again. Further calls do nothing."""
+        self._on_release(self)
+
+    @contextmanager
+    def shown(self) -> Iterator[None]:
+        """Make the mapping of open keys show only these shards in the block, in any thread."""
+        token = current_pin.set(self)
+        try:
+            yield
+        finally:
+            current_pin.reset(token)
+
+    def mark_broken(self) -> None:
+        if self.is_intact:
+            self.is_intact = False
+            if self._on_broken is not None:
+                self._on_broken()
