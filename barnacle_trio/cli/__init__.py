@@ -11,6 +11,7 @@
 #                             `_modules.py` imports the user's modules, with `_django.py`.
 #                             `_lifespan.py` runs `_worker.py`, `_worker_log.py` prints its log, and
 #                             `_shutdown.py` limits the time to exit
+# cordon, uncordon            `_cordon.py`
 # demo                        `_demo.py`
 # all commands                `_options.py`, `_console.py` (output and exit codes), `_completion.py`
 
@@ -37,6 +38,7 @@ from barnacle_trio.strategies._spec import KINDS
 from ._call import CALL_HELP, call
 from ._completion import Shell, completion_script
 from ._console import BROKEN_PIPE, BUG, OK, configure_logging, describe_failure, run_until_signal
+from ._cordon import CORDON_HELP, cordon, uncordon
 from ._doctor import doctor, ping
 from ._functions import FUNCTIONS_HELP, functions
 from ._options import Flag
@@ -200,6 +202,8 @@ async def demo(*, plain: Flag = False) -> None:
 app.command(run, help_epilogue=_RUN_HELP)
 app.command(serve, help_epilogue=SERVE_HELP)
 app.command(call, help_epilogue=CALL_HELP)
+app.command(cordon, help_epilogue=CORDON_HELP)
+app.command(uncordon)
 app.command(ping)
 app.command(page)
 app.command(doctor, help_epilogue=_DOCTOR_HELP)
