@@ -334,6 +334,7 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
     labels["barnacle_certificate_expiry_timestamp_seconds"] = TARGET_LABELS  # only with TLS
     for name in ("barnacle_task_crashes_total", "barnacle_crashing_tasks"):  # only after a crash
         labels[name] = {"kind", "task", *TARGET_LABELS}
+    labels["barnacle_function_lost"] = {"function", *TARGET_LABELS}  # only after a loss
     used = set()
     for expression in expressions():
         names = re.findall(r"barnacle_\w+", expression)

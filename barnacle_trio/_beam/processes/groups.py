@@ -37,6 +37,9 @@ logger = logging.getLogger("barnacle_trio.messages")
 # After a node is first asked for its members, queries wait this many seconds for its reply.
 DISCOVERY_TIMEOUT = 1.0
 
+# Takes a peer, and a group in which that peer no longer has a member.
+type DepartureCallback = Callable[[NodeName, pg.Key], None]
+
 
 @dataclass(slots=True)
 class _LocalMember:
@@ -59,7 +62,13 @@ class _RemoteScope:
 class Scope:
     """A ``pg`` scope on this node. It exists from its first use until the node is closed."""
 
-    def __init__(self, name: str, processes: Processes, connected: Collection[NodeName]) -> None:
+    def __init__(
+        self,
+        name: str,
+        processes: Processes,
+        connected: Collection[NodeName],
+        on_departure: DepartureCallback | None,
+    ) -> None:
         processes.check_name_is_free(name)
         self.name = name
         self.pid = processes.identifiers.make_pid()
@@ -67,6 +76,7 @@ class Scope:
         self._registered_name = Atom(name)
         self._processes = processes
         self._local_node = NodeName(processes.identifiers.node.name)
+        self._on_departure = on_departure
         self._log = RateLimitedLogger(logger)
 
         self._members: dict[Pid, _LocalMember] = {}
@@ -169,6 +179,10 @@ class Scope:
             counts.update(remote.table.counts(key))
         return counts
 
+    def has_members(self, key: pg.Key) -> bool:
+        remote_tables = (remote.table for remote in self._remotes.values())
+        return bool(self._table.counts(key)) or any(table.counts(key) for table in remote_tables)
+
     def changes(self, group: Any, *, max_wait: float = math.inf) -> GroupChanges:
         """Follow a group. The first change waits for discovery, for up to ``max_wait`` seconds."""
         key = pg.key_and_copy(group)[0]
@@ -270,6 +284,8 @@ class Scope:
                 for key, (pid, count) in product(keys, pids.items()):
                     if left := remote.table.leave(key, pid, count):
                         self.subscribers.record(key, pid, -left)
+                        if self._on_departure is not None and not remote.table.counts(key):
+                            self._on_departure(node, key)
 
     def _add_remote_members(self, remote: _RemoteScope, key: pg.Key, pids: pg.Counts) -> None:
         if self._remotes.get(remote.node) is not remote:
@@ -311,6 +327,9 @@ class Scope:
             del self._remotes[remote.node]
             self.subscribers.record_all_left(remote.table)
             self._processes.monitors.demonitor(remote.monitor)
+            if self._on_departure is not None:
+                for key in remote.table.groups():
+                    self._on_departure(remote.node, key)
 
     # -- outgoing messages ------------------------------------------------------------------------
 
@@ -341,12 +360,19 @@ class Groups:
         self._processes = processes
         self._connected: set[NodeName] = set()
         self._scopes: dict[str, Scope] = {}
+        self._departure_callbacks: dict[str, DepartureCallback] = {}
+
+    def watch_departures(self, scope: str, callback: DepartureCallback) -> None:
+        """Set the callback of a scope that does not exist yet. This does not create the scope."""
+        self._departure_callbacks[scope] = callback
 
     def scope(self, name: str) -> Scope:
         """Return a scope, creating it on first use."""
         scope = self._scopes.get(name)
         if scope is None:
-            scope = Scope(name, self._processes, self._connected)
+            scope = Scope(
+                name, self._processes, self._connected, self._departure_callbacks.get(name)
+            )
             self._scopes[name] = scope
         return scope
 

@@ -8,7 +8,7 @@ from typing import Any
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
 from .outages import describe_cancellations, describe_counts, find_outages, name_nodes, stall
-from .report import MAX_FUNCTIONS, Activity, Declared, Queue, Report
+from .report import MAX_FUNCTIONS, Activity, Declared, Lost, Queue, Report
 
 SCHEMA_VERSION = 1
 # A queue is a problem once a call has waited in it for longer than this many seconds.
@@ -25,6 +25,7 @@ class _Function:
     declarations: list[tuple[Declared, list[str]]] = field(default_factory=list)  # With the nodes.
     activity: dict[str, Activity] = field(default_factory=dict)  # By node.
     queues: dict[tuple[str, str], Queue] = field(default_factory=dict)  # By caller.
+    losses: list[Lost] = field(default_factory=list)
 
 
 def merge(
@@ -47,6 +48,8 @@ def merge(
     for node, report in reports.items():
         for activity in report.activity:
             functions[activity.name].activity[node] = activity
+        for lost in report.lost:
+            functions[lost.name].losses.append(lost)
         for queue in report.queues:
             # All of a caller's workers report its queue, but its own node knows it best.
             is_repeated = queue.node != node and queue.node in reports
@@ -118,10 +121,12 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
 
     logged = _logged_problems(function.activity)
     outage = find_outages(row, function.activity, abandoned)
-    if function.workers and all(node in silent for node in function.workers):
+    is_silent = function.workers and all(node in silent for node in function.workers)
+    if is_silent:
         outage["timeouts"] = "no worker responds: each is cut off, frozen, or blocks its event loop"
     advice = stall(row, function.activity) or "add workers, or raise max_concurrent"
     problems = {
+        "lost": _lost_problem(function),
         **logged,
         "queue": _queue_problem(row, None if logged or outage else advice),
         "stuck": _stuck_problem(function.activity),
@@ -129,6 +134,8 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
         "signatures": _signature_problem(signatures),
     }
     row["problems"] = [{"kind": kind, "text": text} for kind, text in problems.items() if text]
+    if is_silent:
+        row["silent"] = True
     counts = None if row["problems"] else describe_counts(function.activity)
     if note := describe_cancellations(function.activity) or counts:
         row["note"] = note
@@ -173,6 +180,14 @@ def _logged_problems(activity: Mapping[str, Activity]) -> dict[str, str]:
         for kind, text in activity[node].problems
         if kind in ("deadlock", "batch")
     }
+
+
+def _lost_problem(function: _Function) -> str | None:
+    if function.workers or not function.losses:
+        return None
+
+    last = min(function.losses, key=lambda lost: lost.seconds)
+    return f"its last worker, {last.node}, was lost {format_duration(last.seconds)} ago"
 
 
 def _queue_problem(row: Mapping[str, Any], advice: str | None) -> str | None:

@@ -32,8 +32,11 @@ def find_outages(
     if _has_success(activity) and all(worker.is_stream for worker in activity.values()):
         # A stream may deliver until its timeout, and is not counted while it runs.
         activity = {node: worker._replace(timeouts=0) for node, worker in activity.items()}
-        return _failure_streak(activity) | _failing_worker(activity)
-    return _shared_outage(row, activity) | _failure_streak(activity) | _failing_worker(activity)
+        shared = {}
+    else:
+        shared = _shared_outage(row, activity)
+    problems = shared | _failure_streak(activity) | _failing_worker(activity)
+    return problems or _shared_streak(activity)
 
 
 def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> dict[str, str]:
@@ -53,8 +56,7 @@ def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> 
     nodes = sorted(node for node, worker in activity.items() if worker.errors or timeouts)
     advice = []
     if errors:
-        logs = "their logs" if nodes[1:] else "its log"
-        advice.append(f"see {logs}, and list expected exceptions in raises")
+        advice.append(_advise_on_errors(nodes))
     if timeouts:
         advice.append(stall(row, activity) or _describe_timeouts(activity))
     return _problem(errors, timeouts, calls, name_nodes(nodes), f": {'; '.join(advice)}")
@@ -94,6 +96,29 @@ def _failure_streak(activity: Mapping[str, Activity]) -> dict[str, str]:
         "errors": f"the last {streaks[node]} calls on {node} have failed, while other workers "
         f"succeed: see its log{more}. After a repair, restart it or make one call with --node"
     }
+
+
+def _shared_streak(activity: Mapping[str, Activity]) -> dict[str, str]:
+    """Describe a function whose latest calls have all failed, however rarely it is called."""
+    workers = activity.values()
+    if all(worker.consecutive_errors for worker in workers):
+        streak = sum(worker.consecutive_errors for worker in workers)
+    elif not _has_success(activity):  # An idle worker has succeeded, but before these failures.
+        streak = sum(min(worker.failures, worker.consecutive_errors) for worker in workers)
+    else:
+        return {}
+    # Without a recent error, an outage that has ended would mark an idle function for ever.
+    if streak < FAILING_STREAK or not any(worker.errors for worker in workers):
+        return {}
+
+    nodes = sorted(node for node, worker in activity.items() if worker.consecutive_errors)
+    text = f"the last {streak} calls on {name_nodes(nodes)} have failed"
+    return {"errors": f"{text}: {_advise_on_errors(nodes)}"}
+
+
+def _advise_on_errors(nodes: Sequence[str]) -> str:
+    logs = "their logs" if nodes[1:] else "its log"
+    return f"see {logs}, and list expected exceptions in raises"
 
 
 def describe_cancellations(activity: Mapping[str, Activity]) -> str | None:

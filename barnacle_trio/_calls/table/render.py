@@ -17,6 +17,8 @@ MAX_PAGE_FINDINGS = 5
 
 _TITLES = ("WORKERS", "SLOTS", "WAITING", "CALLS/S", "MEDIAN", "P95", "ERRORS", "GAVE UP")
 _HEADLINES = {
+    "lost": "no worker serves {}",
+    "silent": "no worker of {} responds",
     "deadlock": "calls of {} may be deadlocked",
     "batch": "calls of {} time out during their batch",
     "queue": "calls of {} are waiting too long",
@@ -117,7 +119,7 @@ def add_to_snapshot(snapshot: dict[str, Any], table: dict[str, Any]) -> dict[str
             "signature": one_line(row["signature"] or " ", MAX_SIGNATURE_CHARS),
             "workers": list(row["workers"]),
             "cells": _cells(row),
-            "problems": [problem["kind"] for problem in row["problems"]],
+            "problems": [_kind_on_page(row, problem) for problem in row["problems"]],
         }
         for row in functions
     ]
@@ -134,9 +136,14 @@ def add_to_snapshot(snapshot: dict[str, Any], table: dict[str, Any]) -> dict[str
     }
 
 
+def _kind_on_page(row: dict[str, Any], problem: dict[str, Any]) -> Any:
+    """Workers that do not respond have the kind ``timeouts``, even if no call was made."""
+    return "silent" if problem["kind"] == "timeouts" and row.get("silent") else problem["kind"]
+
+
 def _extend_headline(headline: dict[str, Any], functions: list[dict[str, Any]]) -> dict[str, Any]:
     problems = [
-        (row["name"], problem)
+        (row["name"], {**problem, "kind": _kind_on_page(row, problem)})
         for row in functions
         for problem in row["problems"]
         if problem["kind"] in _HEADLINES

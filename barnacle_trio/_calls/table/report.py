@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from .counters import BUCKET_BOUNDS
 
 MAX_FUNCTIONS = 2000  # In a report, and in the table.
+MAX_LOST_FUNCTIONS = 100  # In a report.
 MAX_TEXT_CHARS = 1000  # The description of a deadlock has two paths before its remedy.
 MAX_SIGNATURE_CHARS = 500  # Signatures are compared, so every release must cut them alike.
 MAX_PROBLEMS = 10  # Of one function on one node.
@@ -98,6 +99,14 @@ class Queue(NamedTuple):
     abandoned: int
 
 
+class Lost(NamedTuple):
+    """A function whose last worker, ``node``, was lost ``seconds`` ago."""
+
+    name: str
+    node: str
+    seconds: float
+
+
 class Report(NamedTuple):
     """``digest`` identifies ``declared``, which rarely changes and is the same on many nodes.
 
@@ -112,6 +121,7 @@ class Report(NamedTuple):
     is_complete: bool = True
     left_out: int = 0
     is_draining: bool = False
+    lost: Sequence[Lost] = ()
 
     @classmethod
     def create(
@@ -130,10 +140,11 @@ class Report(NamedTuple):
         )
 
     def shortened(self, max_rows: int) -> Report:
-        """Return the report with at most ``max_rows`` rows each of activity and of queues."""
+        """Return the report with at most ``max_rows`` rows in each list but ``declared``."""
         return self._replace(
             activity=self.activity[:max_rows],
             queues=self.queues[:max_rows],
+            lost=self.lost[:max_rows],
             is_complete=self.is_complete and max(len(self.activity), len(self.queues)) <= max_rows,
         )
 
@@ -151,6 +162,7 @@ def encode_report(report: Report, *, with_declared: bool) -> bytes:
         "complete": report.is_complete,
         "left_out": report.left_out,
         "draining": report.is_draining,
+        "lost": report.lost,
     }
     return json.dumps(fields, separators=(",", ":")).encode()
 
@@ -176,6 +188,9 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]
+        # Version 2.0.0 does not send this key.
+        rows = _rows(fields.get("lost", []), MAX_LOST_FUNCTIONS, _text, _text, _number)
+        lost = tuple(Lost(*row) for row in rows)
         return Report(
             digest,
             declared,
@@ -184,6 +199,7 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             is_complete=fields["complete"] is True,
             left_out=_count(fields["left_out"]),
             is_draining=fields["draining"] is True,
+            lost=lost,
         )
     except (LookupError, TypeError, RecursionError) as error:
         raise ValueError("malformed report") from error

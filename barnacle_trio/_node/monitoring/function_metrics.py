@@ -1,11 +1,12 @@
 """Collects the metrics of a node's remote functions."""
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import get_args
 
 from barnacle_trio._calls.remote.statistics import FunctionStatistics
 from barnacle_trio._calls.table.counters import Durations, Outcome
+from barnacle_trio._calls.table.report import Lost
 from barnacle_trio._status.metric_types import (
     Histogram,
     HistogramSample,
@@ -78,6 +79,12 @@ def function_metrics(statistics: FunctionStatistics, *, final: bool) -> Iterator
     ]
     text = "Calls that this node has made, by outcome."
     yield _metric("counter", "calls", "{call}", text, samples)
+
+
+def lost_function_metric(lost: Iterable[Lost]) -> Metric:
+    samples = [_sample(name, 1) for name in {function.name: None for function in lost}]
+    text = "1 for a function whose last worker was lost within the last hour."
+    return _metric("gauge", "lost", "{function}", text, samples)
 
 
 def function_histograms(statistics: FunctionStatistics) -> tuple[Histogram, ...]:

@@ -4,18 +4,15 @@ import json
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from functools import lru_cache
 from typing import Any
 
 import trio
 
 from barnacle_trio._base.errors import BarnacleError, ConfigurationError
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.processes.groups import Groups
-from barnacle_trio._beam.protocol import pg
+from barnacle_trio._beam.processes.groups import Groups, Scope
 from barnacle_trio._beam.protocol.probes import SERVICE_NAME
 from barnacle_trio._calls.jobs.protocol import SCOPE
-from barnacle_trio._calls.remote.protocol import NAME_PREFIX
 from barnacle_trio._calls.table.merge import merge
 from barnacle_trio._calls.table.report import (
     MAX_FUNCTIONS,
@@ -26,6 +23,7 @@ from barnacle_trio._calls.table.report import (
 )
 from barnacle_trio._status.conditions import MISSING
 from barnacle_trio.etf import Atom
+from .lost_functions import function_of
 from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -74,9 +72,19 @@ class FunctionSurvey:
         # The functions of the peers, by digest. Workers that run the same program share an entry.
         self._known: dict[str, Sequence[Declared]] = {}
 
+    def follow_workers(self) -> Scope | None:
+        """Follow the groups of workers from now on, so that the loss of a function is noticed."""
+        try:
+            return self._groups.scope(SCOPE)
+        except ConfigurationError:  # The program uses the name of the scope for something else.
+            return None
+
+    def _own_report(self) -> Report:
+        return self._create_report()._replace(lost=self._view.lost_functions.current())
+
     def encoded_report(self, known: list[Any], max_rows: int, max_bytes: int) -> bytes | None:
         """Return this node's report for a peer, or None if it cannot be made to fit."""
-        report = self._create_report()
+        report = self._own_report()
         with_declared = report.digest.encode() not in known
         max_rows = max(0, min(max_rows, MAX_SURVEY_ROWS))
         while True:
@@ -100,6 +108,7 @@ class FunctionSurvey:
 
     async def encoded_table(self) -> bytes:
         """Return the table as JSON, with as many of its rows as fit into a message."""
+        self.follow_workers()  # The peer may be a live page, which will ask again.
         table = await self.table()
         while self._encoded_table is None:
             data = json.dumps(table).encode()
@@ -123,7 +132,7 @@ class FunctionSurvey:
 
         others = [conn.peer.name for conn in peers if conn.peer.name not in reports]
         unreported = await self._find_functions(others)
-        reports[self._name] = self._create_report()
+        reports[self._name] = self._own_report()
         tracks = self._view.overview.tracks.values()
         missing = [track.name for track in tracks if track.condition in MISSING]
         return merge(reports, unreported, missing, silent)
@@ -168,11 +177,7 @@ class FunctionSurvey:
     async def _find_functions(self, nodes: list[NodeName]) -> dict[str, set[str]]:
         """Return the names of the functions that nodes serve, from their ``pg`` groups."""
         await trio.lowlevel.checkpoint()
-        if not nodes:
-            return {}
-        try:
-            scope = self._groups.scope(SCOPE)
-        except ConfigurationError:  # The program uses the name of the scope for something else.
+        if not nodes or (scope := self.follow_workers()) is None:
             return {}
 
         await scope.wait_for_discovery()
@@ -180,21 +185,5 @@ class FunctionSurvey:
         for node in nodes[:MAX_SURVEYED_PEERS]:
             await trio.lowlevel.checkpoint()
             keys = scope.keys_on(node)[: 4 * MAX_FUNCTIONS]  # A function has several groups.
-            functions[node] = {name for key in keys if (name := _function_of(key))}
+            functions[node] = {name for key in keys if (name := function_of(key))}
         return functions
-
-
-def _function_of(group: pg.Key) -> str | None:
-    """Return the name of the function whose workers are in a group, if there is one."""
-    is_candidate = len(group) < 1024 and NAME_PREFIX.encode() in group
-    return _decode_function(group) if is_candidate else None
-
-
-@lru_cache(4 * MAX_FUNCTIONS)
-def _decode_function(group: pg.Key) -> str | None:
-    match pg.name_of(group):
-        case Atom(name) if name.startswith(NAME_PREFIX):
-            return name.removeprefix(NAME_PREFIX)
-        case (Atom("stream"), Atom(name)) if name.startswith(NAME_PREFIX):
-            return name.removeprefix(NAME_PREFIX)
-    return None

@@ -23,7 +23,7 @@ from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS
 from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
 from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
 from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, BarnacleInfo
-from .function_metrics import function_histograms, function_metrics
+from .function_metrics import function_histograms, function_metrics, lost_function_metric
 from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -108,6 +108,7 @@ class NodeMetrics:
             *self._singleton_metrics(),
             *self._task_metrics(),
             *function_metrics(self._functions, final=final),
+            lost_function_metric(self._view.lost_functions.current()),
             *self._barnacle_metrics(final=final),
         )
 

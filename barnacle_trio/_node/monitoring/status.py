@@ -17,6 +17,7 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._beam.connections.network import Network
 from barnacle_trio._beam.connections.peers import ConnectionManager
+from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._core.supervision.crashes import CrashStreak, program_crashes
 from barnacle_trio._core.transport import PeerChange, PeerDown
@@ -42,6 +43,7 @@ from barnacle_trio._status.model import (
     utc,
 )
 from barnacle_trio._status.tracker import Overview
+from .lost_functions import LostFunctions
 from .watchdog import LoopMonitor
 
 # The limit on peers in a status sent to other programs. Many more would stall the event loop.
@@ -73,6 +75,7 @@ class StatusCollector:
         network: Network,
         running: RunningCalls,
         *,
+        groups: Groups,
         get_members: Callable[[], frozenset[NodeName]],
         get_singletons: Callable[[], SingletonsInfo | None],
         get_singleton_crashes: Callable[[], Iterable[CrashStreak]],
@@ -89,6 +92,7 @@ class StatusCollector:
         self.get_singletons = get_singletons
         self._get_singleton_crashes = get_singleton_crashes
         self.program_crashes = program_crashes()
+        self.lost_functions = LostFunctions(groups)
 
         self.overview = Overview(
             self._identity.name, connection=self._peers.get, phase=manager.phase
@@ -129,6 +133,7 @@ class StatusCollector:
         if isinstance(change, PeerDown):
             self._report_stall()  # It may be the cause, so it comes first in the log.
             self.overview.down(name, change.reason)
+            self.lost_functions.record_peer_down(change)
             self._min_connected = min(self._min_connected, self.overview.connected)
             return
 
@@ -148,6 +153,7 @@ class StatusCollector:
         if now >= self._next_health_check:
             self._next_health_check = now + HEALTH_CHECK_INTERVAL
             self._check_health(now)
+            self.lost_functions.update(now)
 
         if now >= self._step_deadline:
             # Skip connected peers. Only a barnacle changes their state, and it updates them itself.

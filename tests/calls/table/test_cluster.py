@@ -248,7 +248,7 @@ async def test_free_slots_of_draining_worker_are_not_counted(autojump_clock):
         table = await table_of(caller)
 
     assert [(row["used_slots"], row["slots"]) for row in table["functions"]] == [(1, 3)]
-    assert render_table(table)[-1].endswith(f"draining workers are not counted: {ONE}.")
+    assert render_table(table)[-1].endswith(f"cordoned workers are not counted: {ONE}.")
 
 
 async def test_calls_without_worker_are_listed(autojump_clock):

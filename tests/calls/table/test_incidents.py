@@ -464,7 +464,7 @@ async def streams_deliver_until_their_timeout(cluster):
 
 
 async def only_bad_inputs_but_few(cluster):
-    await cluster.call(9, 0, "unlisted", node=ONE)
+    await cluster.call(4, 0, "unlisted")
 
 
 async def callers_cancel_before_timeout(cluster):
@@ -587,6 +587,24 @@ async def test_healthy_cluster_is_not_marked(autojump_clock, diagnose, case):
         await case(cluster)
         code, remarks, headline = await diagnose(cluster.workers[0])
     assert (code, remarks, headline["text"]) == (0, "", "All 2 other nodes are up")
+
+
+@pytest.mark.parametrize("node", [None, ONE])
+async def test_rare_calls_are_marked_from_fifth_failure_until_next_success(
+    autojump_clock, diagnose, node
+):
+    async with open_incident() as cluster:
+        await cluster.call(1, 0.1, node=TWO, every=70)
+        await cluster.call(4, 0, "unlisted", node=node, every=7)
+        assert (await diagnose(cluster.caller))[0] == 0
+
+        await cluster.call(1, 0, "unlisted", node=node)
+        code, remarks, headline = await diagnose(cluster.caller)
+        assert (code, headline["text"]) == (3, "Calls of work are failing")
+        assert re.match(r"! work: the last 5 calls on .* have failed", remarks)
+
+        await cluster.call(1, 0.1, node=ONE)
+        assert (await diagnose(cluster.caller))[0] == 0
 
 
 async def test_worker_is_named_from_fifth_failure_until_next_success(autojump_clock, diagnose):

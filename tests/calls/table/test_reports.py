@@ -10,6 +10,7 @@ from barnacle_trio._calls.table.report import (
     MAX_FUNCTIONS,
     Activity,
     Declared,
+    Lost,
     Queue,
     Report,
     decode_report,
@@ -162,3 +163,16 @@ def test_headline_of_node_without_peers(workers, text):
     table = merge(dict.fromkeys(workers, Report.create([EMBED], [], [])), {})
     snapshot = add_to_snapshot({"headline": headline, "node": {"name": "a@h"}}, table)
     assert snapshot["headline"] == {**headline, "text": text}
+
+
+def test_lost_functions_are_optional_and_limited():
+    report = REPORT._replace(lost=(Lost("mail", "mailer@h", 5.0),))
+    fields = json.loads(encode_report(report, with_declared=True))
+    assert decode_report(json.dumps(fields).encode(), {}, 10) == report
+
+    fields["lost"] *= 101
+    with pytest.raises(ValueError, match="at most 100 rows"):
+        decode_report(json.dumps(fields).encode(), {}, 10)
+
+    del fields["lost"]
+    assert decode_report(json.dumps(fields).encode(), {}, 10) == REPORT

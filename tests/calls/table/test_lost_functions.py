@@ -1,0 +1,111 @@
+"""A function whose last worker was lost stays in the table."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import trio
+
+from barnacle_trio import epmd, metrics, open_barnacle, remote
+from barnacle_trio._node.node import runtime_of
+
+MAILER, SPARE, OTHER = "mailer@h", "spare@h", "other@h"
+
+
+@remote
+async def send_mail() -> None:
+    pass
+
+
+@remote
+async def read_mail() -> AsyncIterator[str]:
+    yield "hello"
+
+
+@remote
+async def greet() -> None:
+    pass
+
+
+@asynccontextmanager
+async def open_worker(network, name, *functions, peer=None):
+    async with network.open_node(name) as node, trio.open_nursery() as nursery:
+        await nursery.start(node.serve, *functions)
+        if peer is not None:
+            await node.connect(peer)
+        await trio.sleep(1)
+        yield node
+        nursery.cancel_scope.cancel()
+
+
+async def marks(node):
+    """Return the problems of each function in a node's table, and check that the metrics agree."""
+    await trio.sleep(6)  # The previous table and metrics expire.
+    table = await runtime_of(node).function_survey.table()
+    found = {row["name"]: [item["kind"] for item in row["problems"]] for row in table["functions"]}
+
+    [metric] = (m for m in metrics.read_metrics(node) if m.name == "barnacle.function.lost")
+    lost = {sample.labels["function"] for sample in metric.samples}
+    assert lost == {name for name, kinds in found.items() if "lost" in kinds}
+    return found
+
+
+async def crash(network, other, name, *functions):
+    """Run a worker that raises an exception. It withdraws its functions before it disconnects."""
+    async with open_barnacle(epmd([name]), other):
+        with suppress(ExceptionGroup):
+            async with open_worker(network, name, *functions, peer=OTHER):
+                raise ZeroDivisionError
+        await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize("function", [send_mail, read_mail])
+async def test_function_of_a_silent_worker_is_marked_for_an_hour(autojump_clock, network, function):
+    async with (
+        open_worker(network, OTHER, greet) as other,
+        open_worker(network, MAILER, function, greet, peer=OTHER),
+    ):
+        network.cut(MAILER, OTHER)
+        await trio.sleep(3500)
+        assert await marks(other) == {function.name: ["lost"], "greet": []}
+        await trio.sleep(200)
+        assert await marks(other) == {"greet": []}
+
+
+async def test_node_that_connects_later_learns_of_the_loss(autojump_clock, network):
+    async with open_worker(network, OTHER, greet) as other, network.open_node("new@h") as viewer:
+        await crash(network, other, MAILER, send_mail)
+        await trio.sleep(80)
+        await viewer.connect(OTHER)
+        row, _greet = (await runtime_of(viewer).function_survey.table())["functions"]
+
+    assert (row["name"], row["worker_count"]) == ("send_mail", 0)
+    text = f"its last worker, {MAILER}, was lost 1 min 20 s ago"
+    assert row["problems"] == [{"kind": "lost", "text": text}]
+
+
+async def test_function_that_was_served_again_goes_with_its_worker(autojump_clock, network):
+    async with open_worker(network, OTHER, greet) as other:
+        await crash(network, other, MAILER, send_mail)
+        assert (await marks(other))["send_mail"] == ["lost"]
+        async with open_worker(network, SPARE, send_mail, peer=OTHER):
+            await trio.sleep(5)  # Nobody reads the table meanwhile.
+        assert await marks(other) == {"greet": []}
+
+
+async def test_only_the_last_worker_counts(autojump_clock, network):
+    async with open_worker(network, OTHER, greet) as other:
+        async with open_worker(network, SPARE, send_mail, peer=OTHER):
+            await crash(network, other, MAILER, send_mail)
+        assert await marks(other) == {"greet": []}
+
+
+async def test_function_that_was_withdrawn_long_before_is_not_lost(autojump_clock, network):
+    async with open_worker(network, OTHER, greet) as other, network.open_node(MAILER) as mailer:
+        await mailer.connect(OTHER)
+        with trio.move_on_after(5):
+            await mailer.serve(send_mail)
+        await trio.sleep(60)
+        network.cut(MAILER, OTHER)
+        await trio.sleep(20)
+        assert await marks(other) == {"greet": []}
