@@ -69,6 +69,8 @@ class PeerUnreachable(ConnectError):
     no_port_mapper = False
     """Whether the connection to the port mapper of the peer's host failed."""
 
+    _is_unregistered = False  # whether that port mapper has answered, and does not know the name
+
 
 class HandshakeRefused(ConnectError):
     """The peer, or this node, refused the connection. A retry does not help.
