@@ -22,7 +22,7 @@ from barnacle_trio.blocking._hosts import green_thread_library
 from . import _django as django
 from ._lifespan import Lifespan, check_lifespan_target
 from ._modules import check_target, load_functions, reporting_user_errors
-from ._options import NodeFlags, RepeatedOption, StrategyOption, Verbose
+from ._options import Flag, NodeFlags, RepeatedOption, StrategyOption, Verbose
 from ._shutdown import limiting_exit_after_error, warn_about_new_handlers
 from ._worker import UserProgram, run_worker
 from ._worker_log import complete_logging, protect_loggers, unmute_libraries
@@ -56,6 +56,7 @@ def serve(
     loop: Literal["trio", "asyncio"] = "trio",
     max_concurrent: RepeatedOption = (),
     grace: float = 10.0,
+    allow_minority: Flag = False,
     page: Annotated[str | None, Parameter(show_default=False)] = None,
     verbose: Verbose = 0,
 ) -> None:
@@ -68,12 +69,16 @@ def serve(
       lifespan: MODULE:NAME, a function with @asynccontextmanager and no parameters. It is entered
         before the node opens and left after the drain, and may yield a list of functions to serve.
       strategy: how to discover nodes; see "barnacle help run". Can be repeated. Defaults to
-        BARNACLE_STRATEGY, or else to local-epmd.
+        BARNACLE_STRATEGY, or else to local-epmd. A worker that other hosts can reach needs an
+        explicit strategy for locks, singletons and shards.
       loop: the event loop that async functions are written for.
       max_concurrent: FUNCTION=N, how many calls of a function run at a time. Can be repeated.
       grace: seconds that running calls have to finish after SIGTERM or Ctrl-C.
-      page: HOST:PORT for the live page, /metrics and /ready. HOST 0.0.0.0 means all IPv4 addresses,
-        and [::] adds IPv6. An address other than loopback requires a token in BARNACLE_PAGE_TOKEN.
+      allow_minority: keep locks, singletons and shards after losing touch with most of the cluster.
+        Both sides of a partition can then own the same thing.
+      page: HOST:PORT for the live page, /metrics, /ready and /live. HOST 0.0.0.0 means all IPv4
+        addresses, and [::] adds IPv6. An address other than loopback requires a token in
+        BARNACLE_PAGE_TOKEN.
     """
     # Importing may load a model for minutes, so the arguments are checked first.
     if not modules and lifespan is None:
@@ -88,6 +93,7 @@ def serve(
         strategy_words=strategy,
         limits=dict(map(parse_limit, max_concurrent)),
         grace=grace,
+        allow_minority=allow_minority,
         page_address=None if page is None else parse_page_address(page),
         directory=Path.cwd(),
     )

@@ -5,12 +5,12 @@ Until then, the user's code may still set variables, as `load_dotenv` does, or c
 
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from barnacle_trio import ConfigurationError, Strategy, epmd, local_epmd
+from barnacle_trio import ConfigurationError, Node, Strategy, epmd, local_epmd
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.net.sockets import is_literal, is_loopback
 from barnacle_trio._beam.connections.tls_options import expand_home
@@ -28,6 +28,7 @@ class WorkerSettings:
     strategy_words: Sequence[str]
     limits: Mapping[str, int]
     grace: float
+    allow_minority: bool
     page_address: tuple[str, int] | None
     directory: Path
 
@@ -39,11 +40,10 @@ class WorkerSettings:
         if words and not any(word.lower().startswith("gossip") for word in words):
             parse_words(words)
 
-    def node_flags(self) -> NodeFlags:
-        flags = self.flags
-        return replace(
-            flags, cookie=self._anchor_all(flags.cookie), tls=self._anchor_all(flags.tls)
-        )
+    async def open_node(self, default_name: str) -> AbstractAsyncContextManager[Node]:
+        cookie, tls = self._anchor_all(self.flags.cookie), self._anchor_all(self.flags.tls)
+        flags = replace(self.flags, cookie=cookie, tls=tls)
+        return await flags.open(default_name, allow_cordon=True, allow_minority=self.allow_minority)
 
     @property
     def has_strategy(self) -> bool:

@@ -6,6 +6,7 @@ whether a peer is down, or is unreachable only from this node.
 
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -51,7 +52,7 @@ class StatusService:
 
     The reply to ``{status, 1}`` is ``{ok, Json}``. The reply to ``{sees, Names}`` is
     ``{ok, Connected}``, which lists those of the named nodes that this node is connected to. The
-    requests about functions are in docs/internals/protocol.md.
+    requests about functions and cordons are in docs/internals/protocol.md.
     """
 
     def __init__(
@@ -61,8 +62,10 @@ class StatusService:
         processes: Processes,
         call: Callable[[tuple[Atom, str], Any], Awaitable[Any]],
         function_survey: FunctionSurvey,
+        on_cordon_request: Callable[[NodeName, Any, Callable[[Any], None]], None],
     ) -> None:
         self._function_survey = function_survey
+        self._on_cordon_request = on_cordon_request
         self._view = view
         self._peers = manager.peers
         self._kernel = manager.kernel
@@ -95,6 +98,9 @@ class StatusService:
                 not self._enabled
             ):
                 reply = (ERROR, Atom("switched_off"))
+            case (Atom(name="cordon" | "uncordon"), _):
+                self._on_cordon_request(peer, request, partial(self._reply, peer, caller, tag))
+                return
             case (Atom(name="functions"), 1):
                 self._nursery.start_soon(self._send_functions, peer, caller, tag)
                 return
