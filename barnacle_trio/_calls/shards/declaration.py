@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from hashlib import blake2b
 from typing import Any, Final, overload
 
 from barnacle_trio._base.errors import ConfigurationError
@@ -13,7 +12,6 @@ from .listing import KeySource
 from .open_keys import OpenKeys
 
 MAX_NAME_LENGTH: Final = 200
-KEY_ID_BYTES: Final = 16
 
 
 class Shards[Key]:
@@ -139,8 +137,3 @@ class Shards[Key]:
           ConversionError: a key of an iterable has the wrong type or size.
         """
         return OpenKeys(self, open_key, keys)
-
-    def _key_id(self, key: Key) -> bytes:
-        """Return the form in which a nested call carries the key of one of its callers."""
-        data = self.name.encode() + b"\0" + self._keys.encode(key)
-        return blake2b(data, digest_size=KEY_ID_BYTES).digest()

@@ -123,7 +123,7 @@ class KeyFailures:
         return f"{self._function_name}({safe_repr(key)})"
 
     def _log(self, text: str, step: str, failure: Failure) -> None:
-        error = failure.take_exception()
+        error = failure.exception  # The waiting calls need it too, for their `raises`.
         kind = (step, failure.type_name, None if error is None else error_kind(error))
         if passed := self._limiter.record(kind, trio.current_time()):
             failure_logger.error("[%s] %s%s", self._shards_name, text, passed.note, exc_info=error)

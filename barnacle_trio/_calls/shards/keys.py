@@ -48,16 +48,17 @@ class KeyType:
 
     def load(self, term: Any) -> Any:
         key = self._converter.load(term)
-        self.encode(key)
+        self.dump(key)
         return key
 
-    def encode(self, key: Any) -> bytes:
-        """Return bytes that are equal for two keys exactly if the keys are equal."""
-        return _encode(self._converter.dump(key))
+    def locate(self, key: Any) -> tuple[int, bytes]:
+        """Return a key's shard, and bytes that are equal for two keys exactly if the keys are."""
+        encoded = _encode(self._converter.dump(key))
+        digest = sha256(encoded).digest()
+        return (digest[0] << 8 | digest[1]) % SHARD_COUNT, encoded
 
     def shard_of(self, key: Any) -> int:
-        digest = sha256(_encode(self._converter.dump(key))).digest()
-        return (digest[0] << 8 | digest[1]) % SHARD_COUNT
+        return self.locate(key)[0]
 
 
 def _encode(term: Any) -> bytes:

@@ -22,7 +22,6 @@ from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._execution.executors import Executors
-from barnacle_trio._execution.failure import Failure
 from barnacle_trio.etf import Atom
 from .blocks import BlockTable
 from .declaration import Shards
@@ -141,10 +140,6 @@ class ShardOwner:
     def admit(self, ticket: Ticket) -> None:
         """Admit, redirect or fail a call, now or later; see `Ticket`."""
         key = ticket.key
-        if ticket.callers and not ticket.is_stream and self.shards._key_id(key) in ticket.callers:
-            ticket.on_failure(Failure.capture(self._own_key_error(key)))
-            return
-
         if self.call_table is not None and (block := self.call_table.blocks.get(key)) is not None:
             ticket.shard = block.shard.index
         else:
@@ -154,12 +149,6 @@ class ShardOwner:
     def release(self, ticket: Ticket) -> None:
         """Withdraw a call that waits, or report that its code has ended. Repeats do nothing."""
         self.by_index[ticket.shard].release(ticket)
-
-    def _own_key_error(self, key: Any) -> RuntimeError:
-        return RuntimeError(
-            f"a call for the key {safe_repr(key)} of {self.shards.name!r} has led to another call "
-            "for that key, which would wait for its own caller: call the code directly instead"
-        )
 
     def redirect(self, shard: Shard, ticket: Ticket) -> bool:
         """Redirect a call whose shard this node does not hold. Return False if it waits here."""
@@ -181,24 +170,24 @@ class ShardOwner:
         holder = self._host.cluster.locks.holder(self._lock_name(index))
         return holder if holder in self._host.peers else None
 
-    def describe_wait(self, ticket: Ticket) -> str | None:
-        """Return why a call waits for its shard, or None if it only waits for its key."""
+    def explain_wait(self, ticket: Ticket) -> str | None:
+        """Return why a call's key has no owner, or None if the call only waits for its key."""
         shard = self.by_index[ticket.shard]
         local = self._host.name
         if shard.is_serving:
             return None
         if shard.stage is not Stage.ABSENT:
             keys = shard.blocking_keys()
-            blocker = f", which waits for the key {safe_repr(keys[0])}" if keys else ""
-            return f"{local} is handing over the key's shard{blocker}"
+            blocker = f", and waits for the key {safe_repr(keys[0])}" if keys else ""
+            return f"{local} is handing it over{blocker}"
         if (stop := self._host.cluster.quorum.stop) is not None:
             return f"{local} is stopped: {stop.reason}"
         holder = self._host.cluster.locks.holder(self._lock_name(shard.index))
         if holder is None or holder == local:
-            return f"{local} is waiting for its peers to grant the key's shard"
+            return f"{local} is waiting for its peers to grant the lock"
         if holder in self._host.peers:
-            return f"{holder} has not handed over the key's shard yet"
-        return f"the key's owner {holder} is missing, and may still be running"
+            return f"{holder} has not handed it over yet"
+        return f"its last owner {holder} is missing, and may still be running"
 
     def pin(self, on_broken: Callable[[], object] | None = None) -> Pin:
         """Pin the shards that this node serves, wants, and has opened all listed keys of."""

@@ -26,7 +26,7 @@ class Ticket:
 
     Args:
       key: the key, as the function receives it.
-      callers: the `Shards._key_id` of each call by key that waits for this one.
+      callers: a token of each call by key that waits for this one.
       is_stream: whether to take no turn of the key, and to be cancelled as a hand-over starts.
     """
 
@@ -49,7 +49,7 @@ class Ticket:
         raise NotImplementedError
 
     def on_failure(self, failure: Failure) -> None:
-        """Fail the call without running it. The failure needs no log line."""
+        """Fail the call without running it. The failure is logged, and other calls share it."""
         raise NotImplementedError
 
     def on_cancel(self, reason: str) -> None:
