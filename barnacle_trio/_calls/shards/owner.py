@@ -17,6 +17,7 @@ from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.peers import PeerTable
 from barnacle_trio._beam.owners.cluster import ClusterServices
+from barnacle_trio._beam.owners.lock_protocol import term_key
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._calls.jobs.protocol import SCOPE
@@ -166,8 +167,13 @@ class ShardOwner:
             ticket.on_redirect(holder if holder in self.view.workers else chosen)
         return True
 
+    def _holder(self, index: int) -> NodeName | None:
+        """Return the node to which this node has granted a shard's lock."""
+        lock = self._host.cluster.locks.server._locks.get(term_key(self._lock_name(index)))
+        return None if lock is None else NodeName(next(iter(lock.owners)).node.name)
+
     def _other_holder(self, index: int) -> NodeName | None:
-        holder = self._host.cluster.locks.holder(self._lock_name(index))
+        holder = self._holder(index)
         return holder if holder in self._host.peers else None
 
     def explain_wait(self, ticket: Ticket) -> str | None:
@@ -182,7 +188,7 @@ class ShardOwner:
             return f"{local} is handing it over{blocker}"
         if (stop := self._host.cluster.quorum.stop) is not None:
             return f"{local} is stopped: {stop.reason}"
-        holder = self._host.cluster.locks.holder(self._lock_name(shard.index))
+        holder = self._holder(shard.index)
         if holder is None or holder == local:
             return f"{local} is waiting for its peers to grant the lock"
         if holder in self._host.peers:
