@@ -19,6 +19,7 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.validation import check_timeout
 from barnacle_trio._beam.processes.signals import AnyDest, GlobalName
 from barnacle_trio._calls.remote.call import Call
+from barnacle_trio._calls.remote.everywhere import CallToAll
 from barnacle_trio._calls.remote.function import RemoteFunction, definition_of
 from barnacle_trio._client.node import ClientSettings
 from barnacle_trio._core.strategy import AnyStrategy
@@ -128,6 +129,37 @@ class Client:
         with Call(loop.get_caller(), "run", function, args, kwargs) as call:
             has_worker = partial(call.caller.has_worker, function)
             return call.result(BlockingJob(loop, call.create_job(), has_worker).wait())
+
+    @overload
+    def run_all[**P, T](
+        self,
+        function: RemoteFunction[P, Coroutine[Any, Any, T]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> dict[NodeName, T]: ...
+    @overload
+    def run_all[**P, T](
+        self, function: RemoteFunction[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dict[NodeName, T]: ...
+    def run_all(
+        self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any
+    ) -> dict[NodeName, Any]:
+        """Call a remote function on every worker, and return the results, like `Node.run_all`.
+
+        Raises:
+          ClusterUnreachable: as for `run`.
+          Exception: whatever `Node.run_all` raises.
+        """
+        loop = self._loop()
+        with loop.run_as_caller(CallToAll, loop.get_caller(), function, args, kwargs) as call:
+
+            async def wait(session: Session) -> None:
+                with session.reachability.required(partial(session.caller.has_worker, function)):
+                    await call.wait(join=session.reachability.wait_for_first_round)
+
+            run_blocking(loop, wait)
+            return call.result()
 
     @overload
     def run_many[Argument, T](

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Iterator
 from typing import assert_type
 
-from barnacle_trio import Topic, blocking, remote
+from barnacle_trio import NodeName, Topic, blocking, remote
 
 
 @remote
@@ -29,6 +29,8 @@ def numbers(limit: int) -> Iterator[int]:
 def check(cluster: blocking.Client) -> None:
     assert_type(cluster.run(length, "a", least=2), int)
     assert_type(cluster.run(price.options(timeout=5), "fig"), float)
+    assert_type(cluster.run_all(length, "a"), dict[NodeName, int])
+    assert_type(cluster.run_all(price, "fig"), dict[NodeName, float])
 
     with cluster.run_many(length, ["a"]) as lengths, cluster.run_many(price, ["a"]) as prices:
         assert_type(next(lengths).result, int)

@@ -1,11 +1,14 @@
 """What remote functions need from their node."""
 
-from typing import Any, Protocol
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.connections.peers import PeerTable
+from barnacle_trio._beam.connections.peers import PeerTable, Settings
+from barnacle_trio._beam.owners.cluster import ClusterServices
 from barnacle_trio._beam.processes.exposed import Exposed
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.mailbox import Mailbox
@@ -17,7 +20,11 @@ from barnacle_trio._calls.jobs.submitter import Submitter
 from barnacle_trio._calls.streams.reader import StreamReader
 from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._execution.executors import Executors
+from barnacle_trio._status.tracker import Overview
 from barnacle_trio.etf import Reference
+
+if TYPE_CHECKING:
+    from .census import Census
 
 
 class Host(Protocol):
@@ -32,6 +39,10 @@ class Host(Protocol):
     messaging: Messaging
     executors: Executors
     exposed: Exposed
+    settings: Settings
+    overview: Overview
+    cluster: ClusterServices
+    census: Census
 
     def check_open(self) -> None: ...
     async def connect_peer(self, name: str) -> None: ...

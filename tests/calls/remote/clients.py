@@ -108,6 +108,9 @@ class BlockingClient(AsyncClient):
     async def run(self, *args, **kwargs):
         return self.node.run(*args, **kwargs)
 
+    async def run_all(self, *args, **kwargs):
+        return self.node.run_all(*args, **kwargs)
+
     async def workers(self, function):
         return self.node.workers(function)
 

@@ -25,11 +25,13 @@ from barnacle_trio import (
     Atom,
     ConfigurationError,
     ConversionError,
+    IncompleteError,
     Job,
     JobTimeoutError,
     Overloaded,
     ProcessDown,
     RemoteError,
+    blocking,
     current_node,
     propagate_context,
     remote,
@@ -719,3 +721,50 @@ async def test_item_may_be_larger_than_a_mailbox(client, monkeypatch):
     async with client.stream(shards) as items:
         await client.sleep(0.05)
         assert [len(item) async for item in items] == sizes
+
+
+# -- every worker ---------------------------------------------------------------------------------
+
+
+@in_each_client
+async def test_run_all_returns_all_results_or_raises(client):
+    @remote(raises=KeyError)
+    def look_up(key: str, *, function: Decimal) -> Decimal:
+        return {"fig": function}[key]
+
+    client.serve(look_up)
+    name = client.worker.name
+    assert await client.run_all(look_up, "fig", function=Decimal(2)) == {name: Decimal(2)}
+    with pytest.raises(IncompleteError) as caught:
+        await client.run_all(look_up, "pear", function=Decimal(2))
+    assert type(caught.value.errors[name]) is KeyError
+    with pytest.raises(JobTimeoutError):
+        await client.run_all(double.options(timeout=0.05), 1)
+
+
+@in_each_client
+async def test_cancelling_run_all_cancels_its_calls(client):
+    events = []
+
+    @remote
+    async def hang() -> None:
+        events.append("started")
+        try:
+            await anyio.sleep_forever()
+        finally:
+            events.append("ended")
+
+    client.serve(hang)
+    await client.cancel_when(lambda: events, lambda: client.run_all(hang))
+    await client.until(lambda: events == ["started", "ended"])
+
+
+@in_each_client
+async def test_plain_function_can_call_run_all(client):
+    @remote
+    def spread(depth: int) -> int:
+        results = blocking.current_client().run_all(spread, depth - 1) if depth else {}
+        return 1 + sum(results.values())
+
+    client.serve(spread)
+    assert await client.run(spread, 2) == 3

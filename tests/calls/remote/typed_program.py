@@ -53,6 +53,8 @@ async def main(node: Node, untyped: Job) -> None:
 
     assert_type(count("a"), dict[str, int])
     assert_type(await node.run(count, "a", least=2), dict[str, int])
+    assert_type(await node.run_all(price, "fig"), dict[NodeName, float])
+    assert_type(await node.run_all(count, "a", least=2), dict[NodeName, dict[str, int]])
     assert_type(await node.run(price.options(node="ann@host", timeout=5), "fig"), float)
 
     async with node.stream(tokens, "hi") as words, node.stream(numbers, limit=3) as integers:
@@ -70,6 +72,7 @@ async def main(node: Node, untyped: Job) -> None:
 
     await node.run(count, 7)  # error
     await node.run(count, "a", most=2)  # error
+    await node.run_all(count, 7)  # error
     await node.run(len, "a")  # error
     node.stream(tokens, 7)  # error
     node.run_many(price, [7])  # error
