@@ -10,6 +10,8 @@ topic        caller's side                          worker's side
 ===========  =====================================  ==========================================
 a call       `call.py`, `caller.py`                 `serving.py`, `handler.py`, `invocation.py`
 many calls   `many.py`, `many_timeouts.py`          `batches.py`
+all workers  `everywhere.py`, `search.py`,          `census.py`
+             `incomplete.py`
 a stream     `reading.py`, `stream_attempt.py`      `stream_server.py`
 ===========  =====================================  ==========================================
 
