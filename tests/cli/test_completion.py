@@ -61,6 +61,8 @@ async def test_completion_in_shell(name, tmp_path):
             ("discover local-epmd node-f", "discover", "local-epmd", "node-file:"),
             ("ping a@127", "ping", "a@127.0.0.1"),
             ("ping sh", "ping", "shop@"),
+            ("cor\tsh", "cordon", "shop@"),
+            ("unc\tsh", "uncordon", "shop@"),
             ("ping sh\t127", "ping", "shop@127.0.0.1"),
             ("call f --node a@127", "call", "f", "--node", "a@127.0.0.1"),
             ("call f --node=a@127", "call", "f", "--node=a@127.0.0.1"),

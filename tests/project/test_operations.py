@@ -297,11 +297,17 @@ async def test_command_of_the_pod_answers_its_probes(shop, port):
     _service, deployment = yaml.safe_load_all(*texts("yaml"))
     [container] = deployment["spec"]["template"]["spec"]["containers"]
     probes = [container[key]["httpGet"] for key in container if key.endswith("Probe")]
-    assert probes == [{"path": "/ready", "port": 4370}] * 3
+    assert [probe["port"] for probe in probes] == [4370] * 3
 
-    arguments = [word.replace("0.0.0.0:4370", f"127.0.0.1:{port}") for word in container["command"]]
-    async with serving(*arguments[2:], cwd=shop, env=environ(BARNACLE_PAGE_TOKEN="t" * 32)):
-        assert (await ask(port, "/ready")).status == 200
+    async def statuses():
+        return [(await ask(port, probe["path"])).status for probe in probes]
+
+    replacements = {"0.0.0.0:4370": f"127.0.0.1:{port}", "dns:shop@shop": "local-epmd"}
+    arguments = [replacements.get(word, word) for word in container["command"][2:]]
+    async with serving(*arguments, cwd=shop, env=environ(BARNACLE_PAGE_TOKEN="t" * 32)) as worker:
+        assert await statuses() == [200, 200, 200]
+        await output("cordon", worker.name)
+        assert await statuses() == [200, 503, 200]  # Only the readiness probe fails.
 
 
 async def test_callers_use_the_workers_that_share_their_cookie(tmp_path):

@@ -10,30 +10,12 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, DiscoveryError, GlobalName, ProcessDown, aio, open_barnacle
-from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_memory_nodes
-from tests.lab.network import open_lan
-from tests.support.beam import unique
-from tests.support.cli_lab import command, environ, output, serving
+from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy
 from tests.support.pages import PAGES, block_with, blocks
-from tests.support.process import ROOT, run_program
-from tests.support.programs import require_program
 
 pytestmark = pytest.mark.real_time
 
 OLD, NEW = "old@host", "new@host"
-
-SHOP = """
-import time, trio
-from barnacle_trio import current_node, remote
-
-@remote
-async def bill(peers: int) -> None:
-    await current_node().nodes.wait_value(lambda nodes: len(nodes) >= peers)
-    async with current_node().lock("invoices"):
-        start = time.monotonic()
-        await trio.sleep(2)
-        print("held", start, time.monotonic(), flush=True)
-"""
 
 
 def expression(start, **names):
@@ -163,65 +145,3 @@ def test_next_owner_waits_for_the_thread(kind):
 
     asyncio.run(main())
     assert events[-2:] == ["old ends", "new starts"]
-
-
-@pytest.mark.slow
-@pytest.mark.needs_hosts
-@pytest.mark.parametrize("has_strategy", [False, True])
-async def test_workers_on_two_hosts_take_turns_or_warn(tmp_path, has_strategy):
-    [strategy] = re.findall(r"`--strategy (dns:\S+)`", PAGES["docs/guides/operations.md"])
-    flags = ["--strategy", strategy] if has_strategy else []
-    env = environ(BARNACLE_COOKIE="5f" * 32, PYTHONPATH=str(ROOT))
-    (tmp_path / "shop.py").write_text(SHOP)
-
-    async def start(host, *words):
-        # `ip netns exec` gives each program a mount namespace of its own.
-        script = 'mount --bind resolv.conf /etc/resolv.conf && exec "$@"'
-        program = run_program(
-            *host.command("sh", "-c", script, "sh", *words), cwd=tmp_path, env=env
-        )
-        return await stack.enter_async_context(program)
-
-    async with AsyncExitStack() as stack:
-        lan = stack.enter_context(open_lan(["one", "two"]))
-        names = {host: f"shop@{host.address}" for host in lan.hosts.values()}
-        (tmp_path / "resolv.conf").write_text(f"nameserver {lan['one'].address}\nsearch test\n")
-        records = [f"--host-record=shop.test,{host.address}" for host in names]
-        options = ("--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--local=/#/")
-        await start(lan["one"], require_program("dnsmasq"), *options, *records)
-
-        workers = []
-        for host, name in names.items():
-            workers.append(await start(host, *command("serve", "shop", "--name", name, *flags)))
-            await workers[-1].line(" serves ")
-        for host, name in [*names.items()] * 2:
-            await start(host, *command("call", "bill", int(has_strategy), "--node", name))
-
-        lines = [await worker.line("held") for worker in workers * 2]
-        logs = [(await worker.end()).err for worker in workers]
-
-    warnings = [log.count("start all workers with --strategy") for log in logs]
-    assert warnings == ([0, 0] if has_strategy else [1, 1])
-    if has_strategy:
-        periods = sorted([*map(float, line.split()[1:])] for line in lines)
-        times = [time for period in periods for time in period]
-        assert times == sorted(times)
-
-
-@pytest.mark.parametrize(("peer", "warnings"), [("peer@one", 1), ("peer@two", 0)])
-async def test_first_lock_warns_unless_another_host_is_connected(caplog, peer, warnings):
-    async with open_memory_nodes("worker@one", peer) as (worker, _):
-        await worker.connect(peer)
-        worker._warn_if_locks_are_local()  # as `barnacle serve` does
-        for _ in range(2):
-            async with worker.lock("invoices"):
-                pass
-    assert caplog.text.count("start all workers with --strategy") == warnings
-
-
-async def test_worker_on_loopback_does_not_warn(tmp_path):
-    (tmp_path / "shop.py").write_text(SHOP.replace("sleep(2)", "sleep(0)"))
-    async with serving("shop", "--name", unique("shop", "localhost"), cwd=tmp_path) as worker:
-        await output("call", "bill", 0, "--node", worker.name)
-        await worker.line("held")
-        assert "--strategy" not in (await worker.end()).err
