@@ -2,6 +2,8 @@
 
 import os
 import sys
+import threading
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -100,14 +102,20 @@ async def test_broadcast_just_before_the_exit_arrives(ending):
             assert len(await messages.receive()) == 5_000_000
 
 
+@pytest.mark.slow
 async def test_close_delivers_unconfirmed_broadcast(monkeypatch):
     async def do_not_wait(_self, _connection):
         pass
 
     monkeypatch.setattr(publish_only._Sender, "_wait_for_receipt", do_not_wait)
-    async with open_subscribers(1) as channels:
-        async with open_client(channels) as client:
-            await in_thread(client.broadcast, "Cache", KEYS, "x" * 30_000_000)
+    async with open_subscribers(1) as channels, open_client(channels) as client:
+        await in_thread(client.broadcast, "Cache", "unrelated", 1)
+
+        # These calls block the subscriber's loop, for longer than a mere goodbye would wait.
+        client.broadcast("Cache", KEYS, "x" * 30_000_000)
+        threading.Thread(target=client.close).start()
+        time.sleep(1.5)  # noqa: ASYNC251
+
         [messages] = channels.values()
         assert len(await messages.receive()) == 30_000_000
 

@@ -5,7 +5,7 @@ of the workers that this node has never met. So nodes tell each other what they 
 """
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -80,12 +80,17 @@ class Census:
         return set(filter(scope.is_waiting_for, self._host.peers.non_clients.value))
 
     async def ask(self, peer: NodeName, group: Atom, in_question: Collection[NodeName]) -> Report:
-        """Return a peer's report. It is empty if the peer is lost, a BEAM node, or runs 2.0.0."""
+        """Return a peer's report, without the workers that this node is connected to.
+
+        It is empty if the peer is lost, is a BEAM node, or runs 2.0.0.
+        """
         request = (group, sorted(in_question)[:MAX_NAMES])
         with suppress(ProcessDown, ConnectError):
             match await self._host.messaging.call((SERVICE, peer), request):
                 case (list(workers), list(others)):
-                    return Report(_read_names(workers), _read_names(others))
+                    # In a healthy cluster, this leaves nothing to validate or to compare.
+                    news = _read_names(workers, skip=self._host.peers)
+                    return Report(news, _read_names(others))
         return Report()
 
     def _on_request(self, peer: NodeName, message: Any) -> None:
@@ -150,10 +155,11 @@ class Census:
             del self._lost[name]
 
 
-def _read_names(terms: list[Any]) -> frozenset[NodeName]:
+def _read_names(terms: list[Any], skip: Container[str] = ()) -> frozenset[NodeName]:
     names = set()
     for term in terms[:MAX_NAMES]:
         if type(term) is bytes:
             with suppress(ValueError):
-                names.add(NodeName(term.decode()))
+                if (text := term.decode()) not in skip:
+                    names.add(NodeName(text))
     return frozenset(names)

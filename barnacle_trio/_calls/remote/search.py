@@ -21,7 +21,7 @@ from barnacle_trio._base.errors import (
     DiscoveryError,
     NotANodeError,
     PeerUnreachable,
-    WrongNode,
+    message_of,
 )
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.dial import proves_exit
@@ -34,8 +34,10 @@ from .host import Host
 # All durations are in seconds.
 
 RETRY_INTERVAL: Final = 0.25  # Between two dials of a node, or two questions to a worker.
-# How long a node that has exited can delay a call. Its address may be gone, but still be listed.
-RESTART_TIMEOUT: Final = 0.25
+# How long a call waits for a listed node that has exited, whose address may be gone. The shorter
+# time applies once a dial has found the host unreachable, as it may remain for months.
+RESTART_TIMEOUT: Final = 1.0
+UNLIKELY_RESTART_TIMEOUT: Final = 0.1
 MAX_DIALS: Final = 64
 
 type _Step = Callable[[NodeName], Awaitable[None]]
@@ -123,8 +125,10 @@ class Search:
                 "is listed by discovery, and may be a worker, but cannot be reached. If it is gone "
                 "for good, remove it from discovery"
             )
-        error = PeerUnreachable(f"{name} {problem}")
-        error.__cause__ = self._dial_error(name)
+        cause = self._dial_error(name)
+        last_dial = "" if cause is None else f" (the last dial: {message_of(cause)})"
+        error = PeerUnreachable(f"{name} {problem}{last_dial}")
+        error.__cause__ = cause
         return error
 
     def _find_listed(self) -> dict[NodeName, PeerIntent]:
@@ -142,7 +146,7 @@ class Search:
     def _is_unknown(self, name: NodeName) -> bool:
         """Return whether nothing is known about a listed node."""
         error = self._dial_error(name)
-        is_stranger = isinstance(error, CookieRejected | NotANodeError | WrongNode)
+        is_stranger = isinstance(error, CookieRejected | NotANodeError)
         is_stopped = error is not None and proves_exit(error)
         return not (is_stranger or is_stopped or self._host.census.has_met(name))
 
@@ -154,7 +158,10 @@ class Search:
         now = trio.current_time()
         due_at = self._next_start.get((step, name))
         if due_at is None and step == self._dial:
-            self._first_dials[name] = now + RESTART_TIMEOUT
+            error = self._dial_error(name)
+            is_likely = error is None or proves_exit(error)
+            timeout = RESTART_TIMEOUT if is_likely else UNLIKELY_RESTART_TIMEOUT
+            self._first_dials[name] = now + timeout
         if due_at is None or (again and now >= due_at):
             self._next_start[step, name] = math.inf
             self._nursery.start_soon(self._run, step, name)
