@@ -125,9 +125,10 @@ class Shards[Key]:
             async one runs in a task of its own, on the loop that serves it. A plain one is entered
             in a thread and exited in a thread, which need not be the same.
           keys: the keys that open without a call, and stay open. After a failure, they reopen with
-            a backoff of 0.1 to 30 seconds. This is an iterable, or a plain or async function that
-            returns one. Each worker calls the function about every 5 seconds; if it raises or takes
-            over 10 seconds, the previous list stays. A key that leaves the list closes.
+            a backoff of 0.1 to 30 seconds. This is an iterable, which is read once, or a plain or
+            async function that returns one. Each worker calls the function about every 5 seconds;
+            if it raises or takes over 10 seconds, the previous list stays. A key that leaves the
+            list closes as soon as it is idle.
 
         Returns:
           A read-only mapping from the keys that are open on this node to their states.

@@ -8,7 +8,7 @@ from uuid import UUID
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._conversion.api import ConversionError, converter_for
 from barnacle_trio._conversion.hints import is_subclass, name_of, unwrap
-from barnacle_trio.etf import Atom
+from barnacle_trio.etf import Atom, EncodeError
 from barnacle_trio.etf._encode import canonical
 
 SHARD_COUNT: Final = 1024
@@ -62,14 +62,20 @@ class KeyType:
 
 
 def _encode(term: Any) -> bytes:
-    # The encoder has an error of its own for a huge binary.
-    encoded = term if type(term) is bytes and len(term) > MAX_KEY_BYTES else canonical(term)
+    try:
+        encoded = canonical(term)
+    except EncodeError:  # It exceeds even the limit of a message.
+        raise _size_error("far more") from None
     if len(encoded) > MAX_KEY_BYTES:
-        raise ConversionError(
-            f"expected a key whose encoding has at most {MAX_KEY_BYTES} bytes, got one of "
-            f"{len(encoded)}: use an ID or a hash of the value"
-        )
+        raise _size_error(str(len(encoded)))
     return encoded
+
+
+def _size_error(size: str) -> ConversionError:
+    return ConversionError(
+        f"expected a key whose encoding has at most {MAX_KEY_BYTES} bytes, got {size}: use an ID "
+        "or a hash of the value"
+    )
 
 
 def _structure_of(annotation: Any, depth: int = 0) -> Any:

@@ -14,9 +14,12 @@ from barnacle_trio._base.callables import (
     redacted_repr,
 )
 from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
 from .keys import KeyType
 from .listing import Listing
 from .tickets import current_owners, current_pin
+
+_UNSERVED: dict[Any, Any] = {}  # the entries on a node that does not serve the mapping
 
 
 class Declaration(Protocol):
@@ -58,6 +61,11 @@ class OpenKeys[Key, State](Mapping[Key, State]):
 
     def __getitem__(self, key: Key) -> State:
         entries, pinned = self._current()
+        if entries is _UNSERVED:
+            raise KeyError(
+                f"{safe_repr(key)} is not open, because this node does not serve {self!r}: pass "
+                "the result of implement() to serve(), together with the functions"
+            )
         shard, state = entries[key]
         if pinned is not None and shard not in pinned:
             raise KeyError(key)
@@ -97,7 +105,7 @@ class OpenKeys[Key, State](Mapping[Key, State]):
             return entries, pin.shards
 
         if (owners := current_owners.get()) is not None:
-            return self._served.get(owners.get(self.shards.name), {}), None
+            return self._served.get(owners.get(self.shards.name), _UNSERVED), None
 
         served = list(self._served.values())
         if len(served) > 1:
@@ -105,7 +113,7 @@ class OpenKeys[Key, State](Mapping[Key, State]):
                 f"{len(served)} nodes of this process serve {self.shards!r}, and each has its own "
                 "open keys: read them in a remote function"
             )
-        return (served[0] if served else {}), None
+        return (served[0] if served else _UNSERVED), None
 
     @contextmanager
     def _served_by(self, owner: object, entries: dict[Key, tuple[int, State]]) -> Iterator[None]:

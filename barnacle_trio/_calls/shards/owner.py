@@ -272,7 +272,7 @@ class ShardOwner:
     def _update_shards(self) -> None:
         local = self._host.name
         for shard, chosen in zip(self.by_index, self.view.placement, strict=True):
-            shard.set_wanted(chosen == local)
+            shard.set_wanted(self._is_member and chosen == local)
             if shard.is_wanted and not shard.has_task:
                 shard.has_task = True
                 self._host.nursery.start_soon(shard.run, name=f"hold a shard of {self.shards.name}")
@@ -315,13 +315,12 @@ class ShardOwner:
             error,
         )
 
-    def report_overdue(self, what: str, key: Any) -> None:
+    def report_overdue(self, key: Any) -> None:
         self._log.warning(
-            "%s is handing over shards of %r, and cancels %s of the key %s, whose time is up",
+            "%s cancels the code of the key %s, which has held up a hand-over of %r for too long",
             self._host.name,
-            self.shards.name,
-            what,
             safe_repr(key),
+            self.shards.name,
         )
 
     # -- The status --------------------------------------------------------------------------------

@@ -4,22 +4,38 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import trio
 
 from barnacle_trio._base.callables import function_name, is_async, redacted_repr
 from barnacle_trio._base.workarounds.mock_clock import follow_real_time
-from barnacle_trio._execution.executors import Executors, unwrap_in_asyncio
+from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.failure_log import report_cleanup_failure
 from .listing import collect
 
 if TYPE_CHECKING:
     import asyncio
+
+THREAD_POLL_INTERVAL = 1.0  # seconds
+
+type Around = Callable[[], AbstractContextManager[object]]
+
+
+class Place(NamedTuple):
+    """Where user code runs. `FunctionServer.serve` explains ``loop`` and ``around``."""
+
+    executors: Executors
+    loop: asyncio.AbstractEventLoop | None
+    around: Around = nullcontext
+
+    def runner_for(self, step: Callable[..., Any], name: str) -> Callable[..., Awaitable[Any]]:
+        """Return an async function that calls ``step``, and returns its result or a `Failure`."""
+        return self.executors.create(_named(step, name), loop=self.loop).run
 
 
 class BlockCancelled(BaseException):
@@ -49,34 +65,27 @@ class Runner(Protocol):
 class BlockRunner:
     """Enters the context manager of a key, and exits it on request."""
 
-    def __init__(
-        self,
-        open_key: Callable[[Any], Any],
-        executors: Executors,
-        loop: asyncio.AbstractEventLoop | None,
-    ) -> None:
+    def __init__(self, open_key: Callable[[Any], Any], place: Place) -> None:
         self.name = function_name(open_key)
         self._open_key = open_key
+        self._around = place.around
         self._is_known_async = _returns_async_manager(open_key)
         self._new_event: Callable[[], Any] = trio.Event
-        if loop is not None:
+        if place.loop is not None:
             import asyncio
 
             self._new_event = asyncio.Event
 
-        def executor_for(step: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-            return executors.create(_named(step, self.name), loop=loop).run
-
-        self._run_async = executor_for(self._hold_async)
-        self._enter_in_thread = executor_for(_PlainBlock.enter)
-        self._exit_in_thread = executor_for(_PlainBlock.exit)
+        self._run_async = place.runner_for(self._hold_async, self.name)
+        self._enter_in_thread = place.runner_for(_PlainBlock.enter, self.name)
+        self._exit_in_thread = place.runner_for(_PlainBlock.exit, self.name)
 
     async def run(self, life: Life) -> Failure | None:
         create_manager = partial(self._open_key, life.key)
         if self._is_known_async:
             return _as_failure(await self._run_async(life, create_manager))
 
-        block = _PlainBlock(self.name, create_manager)
+        block = _PlainBlock(self.name, create_manager, self._around)
         try:
             if failure := _as_failure(await self._enter_in_thread(block)):
                 return failure
@@ -109,43 +118,47 @@ async def _stay_open(life: Life, state: Any, exit_requested: Any) -> None:
 class _PlainBlock:
     """The two steps of a plain context manager. No thread is occupied between them."""
 
-    def __init__(self, name: str, create_manager: Callable[[], Any]) -> None:
+    def __init__(self, name: str, create_manager: Callable[[], Any], around: Around) -> None:
         self.manager: Any = None
         self.state: Any = None
         self.is_entered = False
         self._name = name
         self._create_manager = create_manager
+        self._around = around
         self._context = copy_context()  # The exit may reset a variable that the entry has set.
 
     def enter(self) -> None:
-        self.manager = self._context.run(self._create_manager)
-        if hasattr(self.manager, "__aenter__"):
-            return
-        if not hasattr(self.manager, "__enter__"):
-            raise TypeError(
-                f"{self._name} must return a context manager, got {redacted_repr(self.manager)}: "
-                "let it yield the state, and decorate it with @contextmanager"
-            )
-        self.state = self._context.run(self.manager.__enter__)
-        self.is_entered = True
+        self._context.run(self._enter)
 
     def exit(self, error: BlockCancelled | None) -> None:
+        self._context.run(self._exit, error)
+
+    def _enter(self) -> None:
+        with self._around():
+            self.manager = self._create_manager()
+            if hasattr(self.manager, "__aenter__"):
+                return
+            if not hasattr(self.manager, "__enter__"):
+                raise TypeError(
+                    f"{self._name} must return a context manager, got "
+                    f"{redacted_repr(self.manager)}: let it yield the state, and decorate it with "
+                    "@contextmanager"
+                )
+            self.state = self.manager.__enter__()
+            self.is_entered = True
+
+    def _exit(self, error: BlockCancelled | None) -> None:
         self.is_entered = False
-        with suppress(BlockCancelled):
-            self._context.run(self.manager.__exit__, error and type(error), error, None)
+        with self._around(), suppress(BlockCancelled):
+            self.manager.__exit__(error and type(error), error, None)
 
 
 class TaskRunner:
     """Runs the task of a key for `Node.run_sharded`. To close the key is to cancel the task."""
 
-    def __init__(
-        self,
-        task: Callable[[Any], Any],
-        executors: Executors,
-        loop: asyncio.AbstractEventLoop | None,
-    ) -> None:
+    def __init__(self, task: Callable[[Any], Any], place: Place) -> None:
         self.name = function_name(task)
-        self._run_task = _in_own_thread_unless_async(task, executors, loop)
+        self._run_task = _in_own_thread_unless_async(task, self.name, place)
 
     async def run(self, life: Life) -> Failure | None:
         life.opened(None, partial(life.scope.cancel, "the key is no longer run on this node"))
@@ -153,52 +166,66 @@ class TaskRunner:
 
 
 class KeysRunner:
-    """Calls the function that lists keys."""
+    """Calls the function that lists keys. A cancellation does not wait for its thread."""
 
-    def __init__(
-        self,
-        function: Callable[[], Any],
-        executors: Executors,
-        loop: asyncio.AbstractEventLoop | None,
-    ) -> None:
+    def __init__(self, function: Callable[[], Any], place: Place) -> None:
         self.name = function_name(function)
-        self._call = _in_own_thread_unless_async(function, executors, loop)
-        # The result may be lazy, as a generator or a query is.
-        self._collect = executors.create(_named(collect, self.name)).run
+        self._function = function
+        self._around = place.around
+        self._is_in_thread = False
+        list_keys = function if is_async(function) else self._list_in_thread
+        self._call = _in_own_thread_unless_async(list_keys, self.name, place, may_abandon=True)
 
     async def run(self) -> list[Any] | Failure:
+        while self._is_in_thread:  # An abandoned call hangs, and more threads would pile up.
+            await trio.sleep(THREAD_POLL_INTERVAL)
+
         result = await self._call()
-        keys: list[Any] | Failure = _as_failure(result) or await self._collect(result)
-        return keys
+        try:
+            return _as_failure(result) or collect(result)
+        except Exception as error:
+            return Failure.capture(error)
+
+    def _list_in_thread(self) -> Any:
+        self._is_in_thread = True
+        try:
+            with self._around():
+                result = self._function()
+                # A generator or a query may block, and may belong to this thread.
+                return result if inspect.isawaitable(result) else collect(result)
+        finally:
+            self._is_in_thread = False
 
 
 def _in_own_thread_unless_async(
-    function: Callable[..., Any], executors: Executors, loop: asyncio.AbstractEventLoop | None
+    function: Callable[..., Any], name: str, place: Place, *, may_abandon: bool = False
 ) -> Callable[..., Awaitable[Any]]:
     """Return an async function that calls ``function``, and returns its result or a `Failure`.
 
-    A task may run for ever, so it must not take one of the threads that serve calls.
+    The function may run for ever, so it must not take one of the threads that serve calls.
     """
     if is_async(function):
-        return executors.create(function, loop=loop).run
+        return place.executors.create(function, loop=place.loop).run
 
-    name = function_name(function)
-    finish = executors.create(_named(_await, name), loop=loop or unwrap_in_asyncio(function)[1])
+    finish = place.runner_for(_await, name)
 
     async def call_in_thread(*args: Any) -> Any:
         has_ended = trio.Event()
         follow_real_time(has_ended.is_set)
         try:
-            limiter = trio.CapacityLimiter(1)
             result = await trio.to_thread.run_sync(
-                function, *args, limiter=limiter, thread_name=name
+                function,
+                *args,
+                thread_name=name,
+                abandon_on_cancel=may_abandon,
+                limiter=trio.CapacityLimiter(1),
             )
         finally:
             has_ended.set()
         # A lambda, for example, may have returned a coroutine.
-        return await finish.run(result) if inspect.isawaitable(result) else result
+        return await finish(result) if inspect.isawaitable(result) else result
 
-    return executors.create(_named(call_in_thread, name)).run
+    return place.executors.create(_named(call_in_thread, name)).run
 
 
 async def _await(awaitable: Awaitable[Any]) -> Any:

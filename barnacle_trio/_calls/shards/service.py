@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from .failures import KeyFailures
 from .listing import Listing
 from .open_keys import OpenKeys
 from .owner import Host, ShardOwner
-from .runners import BlockRunner, KeysRunner, Runner, TaskRunner
+from .runners import Around, BlockRunner, KeysRunner, Place, Runner, TaskRunner
 from .tickets import current_owners
 from .view import ShardView
 
@@ -63,12 +63,13 @@ class ShardService:
         open_keys: OpenKeys[Any, Any] | None = None,
         *,
         loop: asyncio.AbstractEventLoop | None = None,
+        around: Around | None = None,
     ) -> AsyncIterator[ShardOwner]:
         """Make this node a worker of the shards for the duration of the block.
 
-        With ``open_keys``, calls wait for the blocks of their keys, which run on ``loop``. The exit
-        cancels these blocks. The last exit also gives up the shards, and waits until all tickets
-        have been released.
+        With ``open_keys``, calls wait for the blocks of their keys; `Place` has the other arguments.
+        The exit cancels these blocks. The last exit also gives up the shards, and waits until all
+        tickets have been released.
 
         Raises:
           ConfigurationError: the node refuses locks, serves another `Shards` of this name, or
@@ -85,9 +86,10 @@ class ShardService:
             stack.enter_context(self.as_current())
             await stack.enter_async_context(self._serving(owner))
             if open_keys is not None:
-                runner = BlockRunner(open_keys._open_key, self._host.executors, loop)
+                place = Place(self._host.executors, loop, around or nullcontext)
+                runner = BlockRunner(open_keys._open_key, place)
                 table = await stack.enter_async_context(
-                    self._open_table(owner, runner, open_keys._listing, loop, serves_calls=True)
+                    self._open_table(owner, runner, open_keys._listing, place, serves_calls=True)
                 )
                 stack.enter_context(open_keys._served_by(owner, table.entries))
             yield owner
@@ -107,11 +109,12 @@ class ShardService:
             raise ConfigurationError(f"shards must be a Shards, got {redacted_repr(shards)}")
         _check_task(task)
         listing = Listing(shards._keys, keys)
-        runner = TaskRunner(task, self._host.executors, loop)
+        place = Place(self._host.executors, loop)
+        runner = TaskRunner(task, place)
 
         async with (
             self.attach(shards) as owner,
-            self._open_table(owner, runner, listing, loop, serves_calls=False),
+            self._open_table(owner, runner, listing, place, serves_calls=False),
         ):
             task_status.started()
             await owner.wait_closed()
@@ -149,7 +152,7 @@ class ShardService:
         owner: ShardOwner,
         runner: Runner,
         listing: Listing,
-        loop: asyncio.AbstractEventLoop | None,
+        place: Place,
         *,
         serves_calls: bool,
     ) -> AsyncIterator[BlockTable]:
@@ -164,8 +167,7 @@ class ShardService:
             async with open_background(f"the keys of {name}") as nursery:
                 nursery.start_soon(table.run_timer)
                 if listing.function is not None:
-                    keys = KeysRunner(listing.function, self._host.executors, loop)
-                    nursery.start_soon(table.poll, keys)
+                    nursery.start_soon(table.poll, KeysRunner(listing.function, place))
                 yield table
         finally:
             table.stop("this node no longer serves the keys")

@@ -44,7 +44,7 @@ class Worker(Protocol):
     def holding(self) -> AbstractContextManager[None]: ...
     def redirect(self, shard: Shard, ticket: Ticket) -> bool: ...
     def report_loss(self, error: BaseException) -> None: ...
-    def report_overdue(self, what: str, key: Any) -> None: ...
+    def report_overdue(self, key: Any) -> None: ...
 
 
 class Shard:
@@ -241,7 +241,6 @@ class Shard:
                     return
                 finally:
                     self._abort_scope = None
-                self.readmit_waiting()
         finally:
             self.has_task = False
 
@@ -255,7 +254,8 @@ class Shard:
                         await self._serve_until_unwanted()
                         await self._close_keys()
                     finally:
-                        self._cancel_everything("the shard was lost")
+                        self._report_blocker()
+                        self._cancel_everything("this node is giving up the shard")
                         with trio.CancelScope(shield=True):
                             await self._wait(self._has_ended)
             finally:
@@ -263,6 +263,7 @@ class Shard:
                 self.changed_at = trio.current_time()
                 for table in self._worker.tables:
                     table.shard_ended(self.index)
+                self.readmit_waiting()
 
     async def _serve_until_unwanted(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -299,9 +300,8 @@ class Shard:
         return (self.changed_at + grace_deadline) / 2 if self.blocks else grace_deadline
 
     async def _close_keys(self) -> None:
+        self._report_blocker()
         self._begin(Stage.CLOSING)
-        if self._running:
-            self._worker.report_overdue("a call", next(iter(self._running)).key)
         self._cancel(self._running, "the time for the hand-over of the key has ended")
         self._break_pins()
         for block in tuple(self.blocks):
@@ -315,8 +315,13 @@ class Shard:
             grace_deadline = self._worker.grace_deadline
             return step_deadline if grace_deadline == math.inf else grace_deadline
 
-        if not await self._wait(self._has_ended, deadline) and self.blocks:
-            self._worker.report_overdue("the exit", next(iter(self.blocks)).key)
+        await self._wait(self._has_ended, deadline)
+
+    def _report_blocker(self) -> None:
+        """Log a key for which a hand-over stops waiting."""
+        was_aborted = self._abort_scope is not None and self._abort_scope.cancel_called
+        if self.stage is not Stage.SERVING and not was_aborted and (keys := self.blocking_keys()):
+            self._worker.report_overdue(keys[0])
 
     def _begin(self, stage: Stage) -> None:
         """Enter a stage of the hand-over. The tickets that wait for keys go back to the shard."""
