@@ -102,6 +102,8 @@ class Dispatcher:
     is true if the job was in the backlog then.
     """
 
+    backlog_class = Backlog
+
     def __init__(
         self,
         output: DispatcherOutput,
@@ -118,7 +120,7 @@ class Dispatcher:
         self._max_offer_bytes = MAX_CALL_OFFER_BYTES if is_for_calls else MAX_JOB_OFFER_BYTES
         self.roster = Roster()
         self.workers = self.roster.workers
-        self.backlog = Backlog(self._slots_for_backlog)
+        self.backlog = self.backlog_class(self._slots_for_backlog)
         self.submitted = 0
 
         self._avoidance = Avoidance(self.workers, self.backlog, output.report_avoidance)
@@ -416,7 +418,7 @@ class Dispatcher:
                 offers.setdefault(worker, []).append(job)
 
         for worker, jobs in offers.items():
-            for group in _group_offers(jobs):
+            for group in group_offers(jobs):
                 self._output.send_jobs(worker, None, group)
 
     def _may_offer(self, job: PendingJob, worker: WorkerLink) -> bool:
@@ -603,7 +605,7 @@ class Dispatcher:
         return self._next_worker_check
 
 
-def _group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
+def group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
     """Split jobs into groups that each fit into one message. A large job is a group by itself."""
     groups: list[list[PendingJob]] = []
     free_bytes = 0

@@ -66,6 +66,8 @@ class Sessions:
     ) -> None:
         self.on_backlog = on_backlog
         self.on_timeouts = on_timeouts
+        # Gets the commands that this module does not know.
+        self.on_command: Callable[[SubmitterSession, tuple[Any, ...]], None] | None = None
         self.declaration = declaration
         self.endpoint = endpoint
         self.scheduler = scheduler
@@ -193,6 +195,8 @@ class SubmitterSession:
                 self._abandoned = report.abandoned
             case (protocol.TIMEOUTS, int(count)) if self._sessions.on_timeouts is not None:
                 self._sessions.on_timeouts(protocol.bounded(count))
+            case _ if self._sessions.on_command is not None:
+                self._sessions.on_command(self, command)
 
     def _handle_run(self, grant: int | None, entries: list[Any], now: float) -> None:
         started_at = trio.current_time()

@@ -113,6 +113,8 @@ class Submitter:
     it waited for a worker, and whether it was given up while it waited.
     """
 
+    dispatcher_class = Dispatcher
+
     def __init__(
         self,
         name: str,
@@ -148,7 +150,7 @@ class Submitter:
         self._nursery = nursery
         self._limits = protocol.payload_limits(processes.signals.limits)
 
-        self._dispatcher = Dispatcher(
+        self._dispatcher = self.dispatcher_class(
             self,
             prober,
             is_nested=level is not Level.TOP,

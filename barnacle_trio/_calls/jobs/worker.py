@@ -121,13 +121,14 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
     executors: Executors,
     nursery: trio.Nursery,
     task_status: trio.TaskStatus[Pid],
+    create_worker: Callable[..., JobWorker] | None = None,
 ) -> None:
     """Run a worker until the node is closed. Restart the worker after an exit signal."""
     exit_log = RateLimitedLogger(logger)
 
     with executors.thread_for(printable(options.name), options.slots) as thread:
         while not processes.phase.is_closed:
-            worker = JobWorker(options, processes, executors, nursery, thread)
+            worker = (create_worker or JobWorker)(options, processes, executors, nursery, thread)
             if options.observer is not None:
                 options.observer.worker_started(worker)
             try:
@@ -163,6 +164,8 @@ class JobWorker:
     pid.
     """
 
+    scheduler_class = Scheduler
+
     def __init__(
         self,
         options: WorkerOptions,
@@ -195,7 +198,7 @@ class JobWorker:
         self._failures = FailureLog(options.name, "job", is_remote_function=is_remote_function)
 
         uses_threads = isinstance(self._executor, ThreadExecutor)
-        self._scheduler = Scheduler(
+        self._scheduler = self.scheduler_class(
             self,
             slots=options.usable_slots,
             batch=options.batch,

@@ -118,6 +118,12 @@ def _find_conflict(caller: Declaration, worker: Declaration) -> Exception | None
             "the functions are from different modules: if they are the same function, decorate it "
             "with @remote(name=...), and otherwise start a worker for the caller's function"
         )
+    # A caller without shards is safe, because the worker forwards its calls to their owners.
+    if caller.shards not in (None, worker.shards):
+        return TypeError(
+            "the functions have different shards, so two nodes could run calls for one key: give "
+            "the new version another name, or update the workers before the callers"
+        )
     try:
         _check_fields(caller, RETURN, worker, RETURN)
     except ConversionError as error:

@@ -89,7 +89,6 @@ class Call:
         self.caller = caller
         self.definition = check_function(function, method)
         self.options = options_of(function)
-        self.shape: Shape = (len(args), *kwargs)
 
         dump = self.definition.signature.dump_request
         try:
@@ -98,6 +97,13 @@ class Call:
             self._explain(error)
             raise
         add_context(self.request)
+
+        # It decides which workers may run the call.
+        self.shape: Shape = (
+            (len(args), *kwargs)
+            if self.definition.shards is None
+            else self.definition.key_parameter.address_of_call(args, kwargs, self.request)
+        )
 
     def encode_request(self) -> None:
         """Encode the arguments now, so that later changes to them do not affect what is sent."""
@@ -319,10 +325,17 @@ class CallJob:
         self._timers.append(self._submitter.timers.add(self._started_at + seconds, function))
 
     def _shed(self) -> None:
-        self.withdraw(self._caller.directory.overloaded_error(self._definition, self._options))
+        error = self._caller.directory.overloaded_error(self._definition, self._options)
+        self.withdraw(self._add_cause(error))
 
     def _time_out(self) -> None:
-        self._fail(self._caller.directory.timeout_error(self._definition, self._options))
+        error = self._caller.directory.timeout_error(self._definition, self._options)
+        self._fail(self._add_cause(error))
+
+    def _add_cause(self, error: Exception) -> Exception:
+        if self._call is None:
+            return error
+        return self._caller.add_cause(error, self._definition, self._call.shape)
 
     def _fail(self, error: Exception) -> None:
         self._finish(Job(self._request, error=error))

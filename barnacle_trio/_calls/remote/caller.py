@@ -1,9 +1,11 @@
 """What the calls of a node share: their submitters, and the connections that they need."""
 
+from __future__ import annotations
+
 import threading
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -18,6 +20,10 @@ from .host import Host
 from .protocol import STREAM_JOB_PREFIX
 from .statistics import FunctionStatistics
 from .versions import CallerDeclaration
+
+if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.declaration import Shards
+    from barnacle_trio._calls.shards.routes import Routes
 
 # The range of the delays, in seconds, between attempts to reach the node of waiting calls again.
 MIN_REDIAL_DELAY = 0.05
@@ -69,7 +75,20 @@ class CallRoute:
         host = self._caller.host
         report = partial(self._caller.directory.report_missing, definition, self._node)
         statistics = self._caller.statistics
-        submitter = host.create_submitter(
+        create_submitter = host.create_submitter
+        # A call by key has a node only if it came through ``erpc``. That node's worker forwards it.
+        if definition.shards is not None and self._node is None:
+            from barnacle_trio._calls.shards.submitter import KeyedSubmitter
+
+            create_submitter = partial(
+                create_submitter,
+                submitter_class=KeyedSubmitter,
+                routes=self._caller.key_routes(definition.shards),
+                label=definition.label,
+                is_stream=definition.signature.is_stream,
+            )
+
+        submitter = create_submitter(
             _job_name(definition),
             level,
             node=self._node,
@@ -125,6 +144,23 @@ class Caller:
         self.outcomes_lock = threading.RLock()
         self.directory = Directory(host.groups, self.is_connected)
         self._routes: dict[NodeName | None, CallRoute] = {}
+        self._key_routes: dict[Shards[Any], Routes] = {}
+
+    def key_routes(self, shards: Shards[Any]) -> Routes:
+        """Return the `Routes` that the functions with these shards share. Create it if needed."""
+        from barnacle_trio._calls.shards.routes import Routes
+
+        if shards not in self._key_routes:
+            self._key_routes[shards] = Routes(shards, self.host.shards.view(shards))
+        return self._key_routes[shards]
+
+    def add_cause(self, error: Exception, definition: Definition, shape: Any) -> Exception:
+        """Return the timeout of a call. If its key has no owner, the message now says why."""
+        if definition.shards is None:
+            return error
+        servers = {pid.node.name for pid in self.directory.servers(group_of(definition), None)}
+        routes = self.key_routes(definition.shards)
+        return routes.add_cause(error, shape.shard, servers, trio.current_time())
 
     def route(self, node: NodeName | None) -> CallRoute:
         """Return the `CallRoute` for calls with this ``node`` option. Create it if needed."""

@@ -38,6 +38,7 @@ _RESULT = Atom("result")
 _NAMED = Atom("named")
 _RECORDS = Atom("records")
 _LAYOUTS = Atom("layouts")
+_SHARDS = Atom("shards")
 
 type TermKinds = frozenset[str] | None  # None stands for all kinds.
 
@@ -73,6 +74,7 @@ class Declaration:
     ``text`` is the human-readable signature. It has no default values, which could be secrets.
     ``is_named`` says whether the function has ``name=``, which identifies it in any module.
     ``records`` has the name of each parameter that holds records, or `RETURN`, and those records.
+    ``shards`` is the name of the function's `Shards`, if it has any.
     """
 
     module: str
@@ -82,12 +84,14 @@ class Declaration:
     is_named: bool
     records: tuple[tuple[str, Records], ...] = ()
     layouts: tuple[Layout, ...] = ()
+    shards: str | None = None
 
     def __hash__(self) -> int:
         return hash(self.encoded)  # Unlike a tuple, `bytes` remembers its hash.
 
     def __str__(self) -> str:
-        return f"{self.module}.{self.text}"
+        shards = "" if self.shards is None else f" with the shards {self.shards!r}"
+        return f"{self.module}.{self.text}{shards}"
 
     @cached_property
     def named(self) -> dict[str, Parameter]:
@@ -151,6 +155,8 @@ class Declaration:
         }
         if self.layouts:
             term |= {_RECORDS: self.records, _LAYOUTS: tuple(map(tuple, self.layouts))}
+        if self.shards is not None:
+            term[_SHARDS] = self.shards
         return encode(term)
 
     @property
@@ -167,11 +173,14 @@ def _find_replaced_field(
     return find_replaced_field(one.layouts, ours, other.layouts, theirs)
 
 
-def declare(signature: Signature, module: str, style: Style, *, is_named: bool) -> Declaration:
+def declare(
+    signature: Signature, module: str, style: Style, *, is_named: bool, shards: str | None = None
+) -> Declaration:
     """Build the `Declaration` that describes a local function to other nodes.
 
     Raises:
-      ConfigurationError: it is too large to send, and the order of the parameters matters.
+      ConfigurationError: it is too large to send, and the order of the parameters or the shards
+        matter.
     """
     parameters = tuple(
         Parameter(
@@ -184,8 +193,8 @@ def declare(signature: Signature, module: str, style: Style, *, is_named: bool) 
     )
     result = ValueKinds(*term_kinds(signature.result_annotation, style))
     text = _shorten(signature.text)
-    declaration = Declaration(_shorten(module), text, parameters, result, is_named)
-    if declaration.term is None and len(declaration.positional) > 1:
+    declaration = Declaration(_shorten(module), text, parameters, result, is_named, shards=shards)
+    if declaration.term is None and (len(declaration.positional) > 1 or shards is not None):
         # The worker could not bind the arguments by name, so they might reach other parameters.
         raise ConfigurationError(
             f"{signature.name}() has too many parameters ({len(parameters)}) to compare its "
@@ -228,7 +237,8 @@ def _parse(encoded: bytes) -> Declaration:
         Layout(name.decode(), is_positional is True, _load_records(fields))
         for name, is_positional, fields in term.get(_LAYOUTS, ())
     )
-    return Declaration(module, text, parameters, result, is_named, records, layouts)
+    shards = _shorten(term[_SHARDS].decode()) if _SHARDS in term else None
+    return Declaration(module, text, parameters, result, is_named, records, layouts, shards)
 
 
 def _load_records(term: Any) -> tuple[tuple[str, Records], ...]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import update_wrapper
 from importlib import import_module
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, Self, cast, overload
 
 from barnacle_trio._base.callables import function_name, redacted_repr, signature_of
 from barnacle_trio._base.errors import ConfigurationError, printable
@@ -32,7 +32,8 @@ from .signature import Signature
 from .source import Source, is_bare_wrapper, read_source
 
 if TYPE_CHECKING:
-    from barnacle_trio._calls.shards.shards import Shards
+    from barnacle_trio._calls.shards.declaration import Shards
+    from .key_parameter import KeyParameter
 
 MAX_NAME_CHARS = 200  # The name becomes part of an atom.
 
@@ -99,7 +100,15 @@ class Definition:
     @cached_property
     def declaration(self) -> Declaration:
         module = module_name_of(self.function)
-        return declare(self.signature, module, self.style, is_named=self.is_named)
+        shards = None if self.shards is None else self.shards.name
+        return declare(self.signature, module, self.style, is_named=self.is_named, shards=shards)
+
+    @cached_property
+    def key_parameter(self) -> KeyParameter:
+        """The first parameter, if the function has ``shards``."""
+        from .key_parameter import KeyParameter
+
+        return KeyParameter(self.signature, cast("Shards[Any]", self.shards))
 
     @cached_property
     def exceptions(self) -> DeclaredExceptions:

@@ -105,6 +105,8 @@ def prepare(
 
     options = _limit_batch(definition, serve_options_of(function))
     check_keyed_serving(definition, options.batch, in_process=needs_process)
+    if definition.shards is not None:
+        _ = definition.key_parameter  # It checks the annotation of the key.
     max_concurrent = options.max_concurrent or definition.max_concurrent
     if definition.shards is not None and not runs_async:
         max_concurrent = max_concurrent or DEFAULT_KEYED_THREADS

@@ -2,20 +2,43 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
-from barnacle_trio._base.callables import signature_of
+from barnacle_trio._base.callables import redacted_repr, signature_of
 from barnacle_trio._base.errors import ConfigurationError
 from .implementation import POSITIONAL_KINDS
 from .signature import yields
 
 if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.open_keys import OpenKeys
     from .function import Definition
+
+
+def split_open_keys(items: Sequence[Any]) -> tuple[list[OpenKeys[Any, Any]], list[Any]]:
+    """Divide the arguments of `Node.serve` into the results of `Shards.implement`, and the rest."""
+    states = [item for item in items if is_open_keys(item)]
+    return states, [item for item in items if not is_open_keys(item)]
+
+
+def is_open_keys(item: object) -> bool:
+    """Return whether an object is the result of `Shards.implement`, without loading its module."""
+    module = sys.modules.get("barnacle_trio._calls.shards.open_keys")
+    return module is not None and type(item) is module.OpenKeys
 
 
 def check_keyed_definition(definition: Definition) -> None:
     """Raise `ConfigurationError` if a function does not fit its ``shards`` or ``covers``."""
+    from barnacle_trio._calls.shards.declaration import Shards
+
     name = definition.label
+    for option, value in (("shards", definition.shards), ("covers", definition.covers)):
+        if value is not None and not isinstance(value, Shards):
+            raise ConfigurationError(
+                f'{option} must be a Shards, such as Shards("tenants", str), '
+                f"got {redacted_repr(value)}"
+            )
     if definition.shards is not None and definition.covers is not None:
         raise ConfigurationError(
             f"{name}() has both shards= and covers=: use shards= for a call that concerns one key, "
@@ -56,7 +79,7 @@ def check_keyed_serving(
     if batch is not None:
         raise ConfigurationError(
             f"{subject}, so it cannot have batch=: a batch would mix the calls of several keys, "
-            "which wait and move separately. Move the batches to another function, and call that one"
+            "which wait and move separately. Move the batches to a function of their own"
         )
 
 

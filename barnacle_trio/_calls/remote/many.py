@@ -75,7 +75,7 @@ class CallFeeder(Feeder):
         self._not_served: NotServedError | None = None
         self._timeouts: BlockTimeouts | None = None
         if min(options.timeout, options.start_timeout) < math.inf:
-            self._timeouts = BlockTimeouts(self._submitter, caller.directory, definition, options)
+            self._timeouts = BlockTimeouts(self._submitter, caller, definition, options)
 
     async def run(self, arguments: Arguments) -> None:
         async with open_background("run_many") as nursery:

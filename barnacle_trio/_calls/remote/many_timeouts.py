@@ -8,7 +8,7 @@ import trio
 from barnacle_trio._calls.jobs.job import Job
 from barnacle_trio._calls.jobs.pending import PendingJob
 from barnacle_trio._calls.jobs.submitter import Submitter
-from .directory import Directory
+from .caller import Caller
 from .function import CallOptions, Definition
 
 
@@ -22,12 +22,13 @@ class BlockTimeouts:
     def __init__(
         self,
         submitter: Submitter,
-        directory: Directory,
+        caller: Caller,
         definition: Definition,
         options: CallOptions,
     ) -> None:
         self._submitter = submitter
-        self._directory = directory
+        self._caller = caller
+        self._directory = caller.directory
         self._definition = definition
         self._options = options
         self._started_at: OrderedDict[PendingJob, float] = OrderedDict()  # The earliest is first.
@@ -82,6 +83,7 @@ class BlockTimeouts:
 
                 self._submitter.cancel(job)
                 error = self._directory.timeout_error(self._definition, self._options)
+                self._caller.add_cause(error, self._definition, job.shape)
                 job.owner.job_done(job, Job(job.argument, error=error), 0)
             await trio.sleep_until(next_deadline)
 
@@ -98,5 +100,6 @@ class BlockTimeouts:
                         next_deadline = min(next_deadline, deadline)
                     else:
                         error = self._directory.overloaded_error(self._definition, self._options)
+                        self._caller.add_cause(error, self._definition, job.shape)
                         self._submitter.shed(job, error)
             await trio.sleep_until(next_deadline)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import closing
-from functools import partial
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack, closing
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -13,7 +13,8 @@ from barnacle_trio._base.background import open_background
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._beam.processes.gen_server import GenServer
 from barnacle_trio._calls.jobs.protocol import encode_payload, payload_limits
-from barnacle_trio._calls.jobs.worker import WorkerOptions, serve_worker
+from barnacle_trio._calls.jobs.worker import JobWorker, WorkerOptions, serve_worker
+from barnacle_trio._calls.shards.tickets import current_owners
 from barnacle_trio._calls.streams.server import MAX_CONCURRENT_CALLS
 from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
 from barnacle_trio._execution.running import RunningCall
@@ -26,6 +27,7 @@ from .function import CallOptions, Definition, RemoteFunction
 from .handler import Served, prepare
 from .host import Host
 from .invocation import Around
+from .keys import split_open_keys
 from .protocol import ERPC_MODULE, STREAM_JOB_PREFIX
 from .results import encode_result
 from .stream_server import QueuedStreamServer
@@ -33,6 +35,9 @@ from .workers import announce_drain
 
 if TYPE_CHECKING:
     import asyncio
+
+    from barnacle_trio._calls.shards.open_keys import OpenKeys
+    from .keyed_serving import KeyedServing
 
 
 class FunctionServer:
@@ -44,6 +49,12 @@ class FunctionServer:
         self._names: set[str] = set()
         host.processes.work.drain_callbacks[self._announce_if_draining] = None
 
+    @cached_property
+    def _keyed(self) -> KeyedServing:
+        from .keyed_serving import KeyedServing
+
+        return KeyedServing(self._host, self._caller)
+
     def _announce_if_draining(self) -> None:
         if self._names and self._host.processes.phase.handing_over.is_set():
             announce_drain(self._host)
@@ -51,7 +62,7 @@ class FunctionServer:
     @trio.lowlevel.enable_ki_protection
     async def serve(
         self,
-        functions: Sequence[RemoteFunction[..., Any]],
+        functions: Sequence[RemoteFunction[..., Any] | OpenKeys[Any, Any]],
         *,
         loop: asyncio.AbstractEventLoop | None = None,
         around: Around | None = None,
@@ -60,7 +71,7 @@ class FunctionServer:
         """Serve functions until cancelled or closed.
 
         Args:
-          functions: what to serve.
+          functions: what to serve, including the results of `Shards.implement`.
           loop: the asyncio loop in which async functions run, instead of Trio.
           around: returns a context manager that encloses each call or stream of a plain function,
             in its thread or worker process. It must be picklable.
@@ -72,7 +83,8 @@ class FunctionServer:
 
         limits = payload_limits(self._host.processes.signals.limits)
         node = self._host.name
-        prepared = [prepare(function, node, limits, loop, around) for function in functions]
+        states, others = split_open_keys(functions)
+        prepared = [prepare(function, node, limits, loop, around) for function in others]
         names = [served.definition.name for served in prepared]
         for name in names:
             if name in self._names or names.count(name) > 1:
@@ -82,17 +94,40 @@ class FunctionServer:
                 )
 
         self._names.update(names)
+        # Any function may read the open keys, and must then see those of this node.
+        token = current_owners.set(self._host.shard_owners)
         try:
             self._announce_if_draining()
-            async with open_background("serve") as nursery:
+            async with AsyncExitStack() as stack:
+                await self._attach_shards(stack, states, prepared, loop)
+                nursery = await stack.enter_async_context(open_background("serve"))
                 ended = [trio.Event() for _ in prepared]
                 for served, event in zip(prepared, ended, strict=True):
                     await nursery.start(self._serve_one, served, event)
                 task_status.started()
                 for event in ended:
                     await event.wait()
+                if not prepared:
+                    await self._host.processes.phase.wait_closed()
         finally:
+            current_owners.reset(token)
             self._names.difference_update(names)
+
+    async def _attach_shards(  # noqa: ASYNC910 - there may be none
+        self,
+        stack: AsyncExitStack,
+        states: list[OpenKeys[Any, Any]],
+        prepared: list[Served],
+        loop: asyncio.AbstractEventLoop | None,
+    ) -> None:
+        """Make the node a worker of all shards that it is to serve, until ``stack`` is left."""
+        # The states come first and go last, so that no call runs without the state of its key.
+        for state in states:
+            attachment = self._host.shards.attach(state.shards, state, loop=loop)
+            await stack.enter_async_context(attachment)
+        for served in prepared:
+            if (shards := served.definition.shards or served.definition.covers) is not None:
+                await stack.enter_async_context(self._host.shards.attach(shards))
 
     @trio.lowlevel.enable_ki_protection
     async def _serve_one(  # noqa: ASYNC128 - task_status is forwarded
@@ -120,10 +155,17 @@ class FunctionServer:
             job = await CallJob(self._caller, definition, on_this_node, request).wait()
             return job.result
 
-        with host.exposed.expose({(ERPC_MODULE, definition.name): call_by_erpc}):
+        with ExitStack() as stack:
+            stack.enter_context(host.exposed.expose({(ERPC_MODULE, definition.name): call_by_erpc}))
+            handler = served.handler
+            create_worker = self._worker_factory(definition, None)
+            if definition.covers is not None:
+                pins = stack.enter_context(self._keyed.serve_pins(definition, definition.covers))
+                handler, create_worker = pins.wrap(handler), pins.create_worker
+
             options = WorkerOptions(
                 definition.wire_name,
-                served.handler,
+                handler,
                 served.max_concurrent,
                 served.batch,
                 gate=served.gate,
@@ -131,7 +173,7 @@ class FunctionServer:
                 encode=partial(encode_result, definition.label, encode_payload),
                 declaration=Binder(definition.declaration),
             )
-            await self._serve_jobs(definition, options, task_status=task_status)
+            await self._serve_jobs(definition, options, create_worker, task_status=task_status)
 
     async def _serve_streams(  # noqa: ASYNC128 - task_status is forwarded
         self, served: Served, thread: DedicatedThread | None, task_status: trio.TaskStatus[Pid]
@@ -167,10 +209,23 @@ class FunctionServer:
             )
             with closing(server), host.processes.work.counted(server.count_idle_streams):
                 await nursery.start(_serve_then_cancel, process, nursery.cancel_scope)
-                await self._serve_jobs(definition, options, task_status=task_status)
+                create_worker = self._worker_factory(definition, server)
+                await self._serve_jobs(definition, options, create_worker, task_status=task_status)
+
+    def _worker_factory(
+        self, definition: Definition, streams: QueuedStreamServer | None
+    ) -> Callable[..., JobWorker]:
+        if definition.shards is None:
+            return JobWorker
+        return self._keyed.worker_factory(definition, definition.shards, streams)
 
     async def _serve_jobs(  # noqa: ASYNC128 - task_status is forwarded
-        self, definition: Definition, options: WorkerOptions, *, task_status: trio.TaskStatus[Pid]
+        self,
+        definition: Definition,
+        options: WorkerOptions,
+        create_worker: Callable[..., JobWorker],
+        *,
+        task_status: trio.TaskStatus[Pid],
     ) -> None:
         host = self._host
         statistics = self._caller.statistics
@@ -182,6 +237,7 @@ class FunctionServer:
                 executors=host.executors,
                 nursery=host.nursery,
                 task_status=task_status,
+                create_worker=create_worker,
             )
 
 

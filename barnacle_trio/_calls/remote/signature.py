@@ -249,6 +249,24 @@ class Signature:
         # The function itself would get a `Field()` in place of its default.
         return self.with_defaults(args, keywords) if self._fields else (args, keywords)
 
+    def load_first(self, request: Any) -> Any:
+        """Convert only the first argument of a request. The errors are those of `load_request`."""
+        slot = self._positional[0]
+        terms = request.get(ARGS, []) if type(request) is dict else None
+        if type(terms) is list and terms:
+            term, position = terms[0], 0
+        elif terms == [] and slot.position in (keywords := named_items(request.get(KWARGS)) or {}):
+            term, position = keywords[slot.position], slot.position.encode()
+        else:
+            return self.load_request(request)[0][0]  # It raises, and says what is wrong.
+
+        try:
+            if TYPED in request and (texts := _typed_arguments(request[TYPED])):
+                return slot.load_typed(term, texts.get(position))
+            return slot.load(term)
+        except ConversionError as error:
+            raise self._locate(error, slot) from None
+
     def erpc_request(self, terms: Sequence[Any]) -> dict[Atom, Any]:
         """Build a request from the arguments of a call through Erlang's ``erpc``.
 

@@ -99,7 +99,7 @@ class StreamAttempt:
             if self.reader is not None:
                 self.reader.interrupt(error)
             elif self._error is None:
-                self._error = error
+                self._error = self._caller.add_cause(error, self._definition, self._call.shape)
             self._settle()
 
     def close(self) -> None:

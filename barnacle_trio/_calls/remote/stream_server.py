@@ -68,8 +68,8 @@ class QueuedStreamServer(StreamServer):
         return await super().call(request, reader)
 
     @trio.lowlevel.enable_ki_protection
-    async def run_job(self, request: Any) -> Any:
-        """Run the generator for one stream to its end.
+    async def run_job(self, request: Any, executor: Executor | None = None) -> Any:
+        """Run the generator for one stream to its end, or that of another ``executor``.
 
         Return ``done``, the `Failure` if the generator raised, or ``{error, Reason}`` if the stream
         was refused.
@@ -87,7 +87,7 @@ class QueuedStreamServer(StreamServer):
         # Unlike a call, a generator keeps its slot while it waits for nested calls.
         current_job.set(None)
         self._calls[ref] = current_call.get()
-        self._spawn(self._produce, stream)
+        self._spawn(partial(self._produce, executor=executor), stream)
         try:
             await stream.ended.wait()
             await trio.lowlevel.checkpoint_if_cancelled()  # The generator may have been cut first.

@@ -106,7 +106,10 @@ def _differ(one: Declaration, other: Declaration) -> bool:
     """Return whether two declarations differ in a way that their texts show."""
     if one.is_unrelated_to(other):
         return True
-    return (one.text, one.parameters, one.result) != (other.text, other.parameters, other.result)
+    return any(
+        getattr(one, field) != getattr(other, field)
+        for field in ("text", "parameters", "result", "shards")
+    )
 
 
 def _list_versions(declared: dict[Pid, Declaration]) -> str:

@@ -302,13 +302,14 @@ class StreamServer:
         context = copy_context()
         self._tasks.add(lambda _scope: start_eagerly(function(stream), context))
 
-    async def _produce(self, stream: Stream) -> None:
+    async def _produce(self, stream: Stream, executor: Executor | None = None) -> None:
+        executor = executor or self._executor
         detach_decimal_context()
         try:
             with stream.scope:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 stream.has_started = True
-                stream.failure = await self._executor.iterate((stream.argument,), stream.buffer)
+                stream.failure = await executor.iterate((stream.argument,), stream.buffer)
                 if not stream.buffer.is_closed:
                     stream.ending = DONE
         finally:

@@ -1,0 +1,291 @@
+"""Decides when a call by key is sent, and to which worker. It extends the dispatcher of jobs."""
+
+import math
+from collections.abc import Callable, Container, Hashable
+from typing import Any, cast
+
+from barnacle_trio._base.errors import ProcessDown
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._calls.jobs.backlog import Backlog
+from barnacle_trio._calls.jobs.dispatcher import NO_WORKER_WARNING_DELAY, Dispatcher, group_offers
+from barnacle_trio._calls.jobs.fair_queue import FairQueue
+from barnacle_trio._calls.jobs.pending import PendingJob, WorkerLink
+from barnacle_trio.etf import Pid
+from .protocol import KEY_MOVED, Address, Redirect
+from .routes import Routes
+
+# A call follows this many redirects immediately. More mean that the workers disagree for now.
+MAX_IMMEDIATE_REDIRECTS = 3
+# A call that has no worker tries again after this part of its wait so far, within these seconds.
+RETRY_FRACTION = 0.1
+MIN_RETRY_DELAY = 0.005
+MAX_RETRY_DELAY = 0.25
+# Seconds after which calls that the owner does not serve stop holding up other functions' calls.
+STEP_ASIDE_DELAY = 1.0
+
+
+class KeyedBacklog(Backlog):
+    """A backlog whose jobs can each go to only one worker.
+
+    A job first waits in its line of `Routes`, then in ``unrouted``, and then in ``ready``. A job
+    that comes back from a worker has kept its position in the line.
+    """
+
+    def __init__(self, count_slots: Callable[[float], int]) -> None:
+        super().__init__(count_slots)
+        self.unrouted: dict[PendingJob, None] = {}
+        self.ready: dict[WorkerLink, FairQueue[object, PendingJob]] = {}
+        self.stalled: dict[int, dict[PendingJob, None]] = {}  # By shard. They have no worker now.
+        self._targets: dict[PendingJob, WorkerLink] = {}
+
+    def add(self, job: PendingJob, *, first: bool = False) -> None:
+        Backlog.add(self, job, first=first)
+        if job.attempt:
+            self.unrouted[job] = None
+
+    def add_retry(self, job: PendingJob, release_at: float) -> None:
+        self.add(job, first=True)  # It cannot avoid its last worker, if that still owns the key.
+
+    def assign(self, job: PendingJob, worker: WorkerLink) -> None:
+        queue = self.ready.get(worker)
+        if queue is None:
+            queue = self.ready[worker] = FairQueue(PendingJob.effective_deadline)
+        queue.add(job.lane, job, first=job.attempt > 0)
+        self._targets[job] = worker
+
+    def unassign(self, worker: WorkerLink) -> None:
+        for job in self.ready.pop(worker):
+            del self._targets[job]
+            self.unrouted[job] = None
+
+    def stall(self, job: PendingJob) -> None:
+        self.stalled.setdefault(address_of(job).shard, {})[job] = None
+
+    def remove(self, job: PendingJob) -> bool:
+        worker = self._targets.pop(job, None)
+        if worker is not None:
+            queue = self.ready[worker]
+            queue.discard(job.lane, job)
+            if queue.length:
+                queue.rotate(job.lane)
+            else:
+                del self.ready[worker]
+        elif job in self.unrouted:
+            del self.unrouted[job]
+        elif self.stalled and job in (jobs := self.stalled.get(address_of(job).shard, {})):
+            del jobs[job]
+            if not jobs:
+                del self.stalled[address_of(job).shard]
+        return Backlog.remove(self, job)
+
+    def next_for(
+        self, worker: WorkerLink, cutoff: float, accepts: Callable[[Hashable], bool] | None
+    ) -> PendingJob | None:
+        # The owner gets the job even if its version does not fit, and then explains the refusal.
+        queue = self.ready.get(worker)
+        return None if queue is None else queue.choose(cutoff)
+
+    def count_for(
+        self, worker: WorkerLink, limit: int, accepts: Callable[[Hashable], bool] | None
+    ) -> int:
+        queue = self.ready.get(worker)
+        return 0 if queue is None else min(queue.length, limit)
+
+
+class KeyedDispatcher(Dispatcher):
+    """Sends each job to the worker that owns its key. The ``shape`` of a job is an `Address`.
+
+    The submitter must set the attributes below.
+
+    Attributes:
+      routes: those of the function's shards.
+      line_group: only jobs with the same value wait behind each other. With None, none do.
+      find_keyed_workers: returns the workers whose version of the function has the same shards.
+      wake: asks for a `dispatch`.
+      report_stall: called with the cause when jobs have had no owner for some seconds.
+    """
+
+    backlog_class = KeyedBacklog
+    backlog: KeyedBacklog
+    routes: Routes
+    line_group: Hashable
+    find_keyed_workers: Callable[[], Container[Pid]]
+    wake: Callable[[], None]
+    report_stall: Callable[[str], None]
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._record_end = self._on_job_end
+        self._on_job_end = self._end_job
+        self._usable: dict[str, WorkerLink] = {}  # By node.
+        # It is asked while no worker is in service, since one that is leaving may hold the shard.
+        self._last_resort: WorkerLink | None = None
+        self._redirect_counts: dict[PendingJob, int] = {}
+        self._retry_at = math.inf
+        self._stalled_since = math.inf
+
+    def add(self, job: PendingJob, now: float) -> None:
+        Dispatcher.add(self, job, now)
+        group = self.line_group
+        if group is None or self.routes.enter_line((group, job.shape), job, self._on_first):
+            self.backlog.unrouted[job] = None
+
+    def _on_first(self, job: PendingJob) -> None:
+        self.backlog.unrouted[job] = None
+        self.wake()
+
+    def _end_job(self, job: PendingJob, was_waiting: bool) -> None:
+        if self.line_group is not None:
+            self.routes.leave_line((self.line_group, job.shape), job)
+        if self._redirect_counts:
+            self._redirect_counts.pop(job, None)
+        self._record_end(job, was_waiting)
+
+    # -- workers ----------------------------------------------------------------------------------
+
+    def moved(self, worker: WorkerLink, attempt: int, redirect: Redirect, now: float) -> None:
+        """Queue a job again that has not started, because its worker does not hold its key."""
+        job = self._end_attempt(worker, attempt)
+        if job is None:
+            return
+
+        self.routes.record(address_of(job).shard, redirect, now)
+        if job.shed_error is not None and not job.losses:
+            shard = address_of(job).shard
+            self._abandon(job, self.routes.add_cause(job.shed_error, shard, self.servers(), now))
+            return
+
+        job.is_retry = True  # So that `run_many` does not start its timeout again.
+        job.may_go_ahead = False
+        self.backlog.add(job, first=True)
+        if redirect.cause is not None:
+            self._check_wait(job, now)
+        if redirect.node != worker.node:  # Otherwise, the job has just waited there.
+            count = self._redirect_counts[job] = self._redirect_counts.get(job, 0) + 1
+            if count > MAX_IMMEDIATE_REDIRECTS:
+                del self.backlog.unrouted[job]
+                self._stall(job, now)
+
+    def lost(self, worker: WorkerLink, attempt: int, error: Exception, now: float) -> None:
+        if isinstance(error, ProcessDown) and error.reason is KEY_MOVED:
+            error._message = (
+                f"{worker.node} has cancelled the call, because it had to give up the key "
+                "(key_moved): the function may have run in part"
+            )
+        super().lost(worker, attempt, error, now)
+
+    def record_result(self, worker: WorkerLink, *, has_failed: bool) -> None:
+        """Ignore the result, because no other worker can take the keys of a failing one."""
+
+    def servers(self) -> set[NodeName]:
+        """Return the connected nodes that serve the function."""
+        return {worker.node for worker in self.workers.values() if worker.is_member}
+
+    # -- decisions --------------------------------------------------------------------------------
+
+    def _update_roster(self, now: float) -> None:
+        super()._update_roster(now)
+        usable = {str(w.node): w for w in self.roster.available if w.has_queue}
+        if usable != self._usable:
+            self._usable = usable
+            keyed = self.find_keyed_workers()  # Others would run a call without owning its key.
+            self._last_resort = next((w for w in usable.values() if w.pid in keyed), None)
+            for worker in list(self.backlog.ready):
+                self.backlog.unassign(worker)
+            self._retry_stalled(now)
+
+    def _send_without_grants(self, now: float) -> None:
+        backlog = self.backlog
+        jobs, backlog.unrouted = backlog.unrouted, {}
+        for job in jobs:
+            worker = self._worker_for(job.shape[0])  # type: ignore[index]
+            if worker is None:
+                self._stall(job, now)
+            else:
+                backlog.assign(job, worker)
+
+        for worker in list(backlog.ready):
+            # The first reply of a worker shows that it could return a job.
+            if worker.has_replied and not (worker.reserved or worker.is_suspect):
+                self._offer(worker, now)
+
+    def _worker_for(self, shard: int) -> WorkerLink | None:
+        node = self.routes.node_for(shard, self._usable)
+        return self._last_resort if node is None else self._usable.get(node)
+
+    def _offer(self, worker: WorkerLink, now: float) -> None:
+        jobs = []
+        while len(worker.attempts) < worker.slots:
+            job = self.backlog.next_for(worker, -math.inf, None)
+            if job is None or not self._may_offer(job, worker):
+                break
+            self._begin_attempt(job, worker, now)
+            jobs.append(job)
+
+        for group in group_offers(jobs):
+            self._output.send_jobs(worker, None, group)
+
+    def _reserve_at_some(self, now: float) -> float:
+        self._reserve(list(self.backlog.ready), now)
+        return math.inf
+
+    def report_backlog(self, now: float) -> None:
+        super().report_backlog(now)
+        # The jobs behind a busy key have no reservation, but its owner must know that they wait.
+        report = self.backlog.report(now)
+        for worker in self._usable.values():
+            if report.length and worker.attempts and not worker.report.length:
+                self._send_report(worker, report)
+
+    # -- jobs without a worker --------------------------------------------------------------------
+
+    def _stall(self, job: PendingJob, now: float) -> None:
+        if not self.backlog.stalled:
+            self._stalled_since = now
+        self.backlog.stall(job)
+        self._schedule_retry(job.queued_at, now)
+
+    def _schedule_retry(self, waiting_since: float, now: float) -> None:
+        delay = min(max((now - waiting_since) * RETRY_FRACTION, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
+        if (retry_at := now + delay) < self._retry_at:
+            self._retry_at = retry_at
+            self._timers.add(retry_at, lambda: self._on_retry_timer(retry_at))
+
+    def _on_retry_timer(self, retry_at: float) -> None:
+        if retry_at == self._retry_at:  # Otherwise, an earlier timer has replaced this one.
+            self._retry_at = math.inf
+            self._retry_stalled(retry_at)
+
+    def _retry_stalled(self, now: float) -> None:
+        stalled = self.backlog.stalled
+        for shard in list(stalled):
+            if self._worker_for(shard) is not None:
+                self.backlog.unrouted |= stalled.pop(shard)
+        if not stalled:
+            return
+
+        self._schedule_retry(self._stalled_since, now)
+        self._check_wait(next(iter(next(iter(stalled.values())))), now)
+        if self.line_group is not None and now >= self._stalled_since + STEP_ASIDE_DELAY:
+            self._step_aside()
+
+    def _step_aside(self) -> None:
+        """Let other functions' calls overtake those whose owner does not serve this function."""
+        servers = self.servers()
+        for shard, jobs in self.backlog.stalled.items():
+            node = self.routes.view.chosen(shard)
+            if node is not None and node not in servers:
+                # Newer jobs come last, so the search ends at one that has already stepped aside.
+                for job in reversed(jobs):
+                    if not self.routes.step_aside((self.line_group, job.shape), job):
+                        break
+
+    def _check_wait(self, job: PendingJob, now: float) -> None:
+        # Without any worker, the base class reports the wait.
+        is_due = self._usable and now >= job.queued_at + NO_WORKER_WARNING_DELAY
+        if is_due and (cause := self.routes.explain(address_of(job).shard, self.servers(), now)):
+            self.report_stall(cause)
+
+
+def address_of(job: PendingJob) -> Address:
+    return cast(Address, job.shape)

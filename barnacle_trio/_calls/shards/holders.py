@@ -1,0 +1,57 @@
+"""Finds the calls that would wait for a key which one of their own callers holds.
+
+Each running call by key has a token, and passes it to its nested calls after those of its own
+callers. The tokens travel like a value of `propagate_context`, so they also pass through functions
+without a key. Only the owner of a key can tell whether a token belongs to a call that still holds
+it. That matters because a task can outlive the call that has started it.
+"""
+
+import itertools
+import os
+from collections.abc import Hashable, Iterable
+from typing import Any
+
+from barnacle_trio.etf import Atom
+
+_CONTEXT = Atom("context")  # The key of a request that has the propagated values.
+_NAME = b"barnacle_trio.holders"
+# Only the innermost callers are kept, so that a chain of background tasks cannot grow for ever.
+MAX_HOLDERS_BYTES = 2048
+
+
+def holders_of(request: dict[Any, Any]) -> bytes:
+    """Return the tokens that a request carries, separated by spaces."""
+    context = request.get(_CONTEXT)
+    tokens = context.get(_NAME) if type(context) is dict else None
+    return tokens[-MAX_HOLDERS_BYTES:] if type(tokens) is bytes else b""
+
+
+def pass_on(request: dict[Any, Any], token: bytes) -> None:
+    """Make the nested calls of ``request`` carry ``token``, after those that it carries itself."""
+    tokens = {_NAME: holders_of(request) + b" " + token}
+    context = request.get(_CONTEXT)
+    # The tokens come first, since a worker keeps only the first values of a request with too many.
+    request[_CONTEXT] = tokens | context | tokens if type(context) is dict else tokens
+
+
+class Holders:
+    """The calls that hold keys on one node."""
+
+    def __init__(self) -> None:
+        self._prefix = os.urandom(6).hex().encode()
+        self._numbers = itertools.count()
+        self._keys: dict[bytes, Hashable] = {}
+
+    def add(self, key: Hashable, request: dict[Any, Any]) -> bytes:
+        """Register the call of ``request`` as a holder of ``key``, and return its token."""
+        token = b"%b%x" % (self._prefix, next(self._numbers))
+        self._keys[token] = key
+        pass_on(request, token)
+        return token
+
+    def remove(self, token: bytes) -> None:
+        self._keys.pop(token, None)
+
+    def is_held(self, key: Hashable, holders: Iterable[bytes]) -> bool:
+        """Return whether one of the calls in ``holders`` still holds ``key``."""
+        return any(self._keys.get(token) == key for token in holders)

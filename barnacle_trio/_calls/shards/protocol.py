@@ -1,0 +1,70 @@
+"""What calls by key add to the job protocol. See "Calls by key" in docs/internals/protocol.md."""
+
+from typing import Any, NamedTuple
+
+from barnacle_trio._base.errors import printable
+from barnacle_trio._base.names import NodeName
+from barnacle_trio.etf import Atom
+
+# Commands of a submitter.
+WORKERS = Atom("workers")
+WITHDRAW = Atom("withdraw")
+
+# The status of a job that has not started, and must be sent again.
+MOVED = Atom("moved")
+# The reason of a job that was cancelled, because its worker had to give up the key.
+KEY_MOVED = Atom("key_moved")
+# The key of a request that a worker has forwarded. No worker forwards it again.
+FORWARDED = Atom("forwarded")
+
+# With this many names of the maximum length, ``workers`` is still small enough for every node.
+MAX_NAMED_WORKERS = 100
+MAX_CAUSE_CHARS = 500
+
+
+def keyed_group(job_name: str, shards_name: str) -> Any:
+    """Return the ``pg`` group of the workers that run a function under these shards.
+
+    They stay in it while they are out of service.
+    """
+    return Atom("barnacle_shards"), shards_name.encode(), Atom(job_name)
+
+
+class Address(NamedTuple):
+    """Where a call by key goes. It is the ``shape`` of the call's job.
+
+    A node sends the calls that have the same address in order; see `Routes.enter_line`.
+    """
+
+    shard: int
+    key: bytes  # Encoded.
+    holders: bytes  # The running calls by key that wait for this call; see `holders.py`.
+    is_forwarded: bool = False
+
+
+class Redirect(NamedTuple):
+    """The value of a result with the status ``moved``."""
+
+    node: str | None  # Where to send the call, if the worker knows.
+    cause: str | None  # Why the key has no owner, if it has none.
+
+    def to_term(self) -> tuple[Any, ...]:
+        node = None if self.node is None else str(self.node)
+        return node, self.cause and self.cause[:MAX_CAUSE_CHARS]
+
+    @staticmethod
+    def from_term(term: Any) -> Redirect:
+        """Parse a peer's term. Malformed parts count as absent."""
+        node, cause = term if type(term) is tuple and len(term) == 2 else (None, None)
+        if type(cause) is not bytes:
+            return Redirect(read_name(node), None)
+        text = printable(cause[:MAX_CAUSE_CHARS].decode(errors="replace"))
+        return Redirect(read_name(node), text)
+
+
+def read_name(term: Any) -> NodeName | None:
+    """Return the node name in a peer's binary, or None if it is not a valid name."""
+    try:
+        return NodeName(term.decode()) if type(term) is bytes else None
+    except ValueError:
+        return None

@@ -1,0 +1,171 @@
+"""What a caller knows about the owners of one `Shards`, and the order of its calls for each key.
+
+All functions with those shards share it, so that their calls for one key keep their order.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Hashable
+from dataclasses import dataclass
+from typing import Any
+
+import trio
+
+from barnacle_trio._calls.jobs.pending import PendingJob
+from .declaration import Shards
+from .protocol import Redirect
+from .view import ShardView
+
+# Seconds for which the cause in a redirect counts as current. A worker repeats it each second.
+CAUSE_LIFETIME = 2.0
+
+type OnFirst = Callable[[PendingJob], None]
+
+
+@dataclass(slots=True)
+class _Line:
+    """The unfinished calls of one caller for one key."""
+
+    active: int = 1  # How many of them may be sent, or have been sent.
+    waiting: OrderedDict[PendingJob, OnFirst] | None = None
+    run_time: float = 0.0  # The seconds from sending the last finished call to its result.
+    is_overloaded: bool = False  # Whether a call that was sent has timed out.
+
+
+class Routes:
+    """Chooses the node for each shard, and lets only the first calls for each key go there.
+
+    The other calls for a key stay at the caller. So they keep their order although calls are
+    returned, redirected and retried, and a hot key does not fill the queue of its owner.
+    """
+
+    def __init__(self, shards: Shards[Any], view: ShardView) -> None:
+        self.shards_name = shards.name
+        self.view = view
+        self._concurrency = shards.concurrency
+        self._lines: dict[Hashable, _Line] = {}
+        self._out_of_line: set[PendingJob] = set()  # Unfinished, but no call waits for them.
+        self._workers = view.workers
+        self._redirects: dict[int, str] = {}  # By shard, since the view has last changed.
+        self._causes: dict[int, tuple[str, float]] = {}  # By shard, with the time of each.
+
+    # -- where a call goes ------------------------------------------------------------------------
+
+    def node_for(self, shard: int, usable: Collection[str]) -> str | None:
+        """Return the node that probably owns a shard, or None if no worker is in service.
+
+        A redirect counts only while its node is among ``usable``.
+        """
+        if self._redirects:
+            self._forget_old_redirects()
+            if (node := self._redirects.get(shard)) is not None and node in usable:
+                return node
+        return self.view.chosen(shard)
+
+    def record(self, shard: int, redirect: Redirect, now: float) -> None:
+        """Record what a worker has said about a shard."""
+        self._forget_old_redirects()
+        if redirect.node in (None, self.view.chosen(shard)):
+            self._redirects.pop(shard, None)
+        elif redirect.node is not None:
+            self._redirects[shard] = redirect.node
+
+        if redirect.cause is None:
+            self._causes.pop(shard, None)
+        else:
+            self._causes[shard] = (redirect.cause, now)
+
+    def explain(self, shard: int, servers: Collection[str], now: float) -> str | None:
+        """Return why the calls for a shard cannot run, or None if they only wait for their turn.
+
+        ``servers`` are the connected nodes that serve the function.
+        """
+        cause, since = self._causes.get(shard, (None, now))
+        if cause is not None and now < since + CAUSE_LIFETIME:
+            return f"its key has no owner, because {cause}"
+
+        node = self.view.chosen(shard)
+        if node is None:
+            return (
+                "its key has no owner, because no connected worker that is in service has the "
+                f"shards {self.shards_name!r}"
+            )
+        if node not in servers:
+            return f"its key belongs to {node}, which does not serve the function"
+        return None
+
+    def add_cause[E: Exception](
+        self, error: E, shard: int, servers: Collection[str], now: float
+    ) -> E:
+        """Append the result of `explain` to the message of a timeout, and return the error."""
+        cause = self.explain(shard, servers, now) if servers else None
+        if cause is not None and cause not in str(error):
+            error.args = (f"{error}: {cause}",)
+        return error
+
+    def _forget_old_redirects(self) -> None:
+        if self._workers is not self.view.workers:
+            self._workers = self.view.workers
+            self._redirects.clear()
+
+    # -- when a call goes -------------------------------------------------------------------------
+
+    def enter_line(self, name: Hashable, job: PendingJob, on_first: OnFirst) -> bool:
+        """Add a call to the line ``name``, and return whether it may be sent now.
+
+        Otherwise, ``on_first`` is called when it may. `leave_line` must follow in any case.
+        """
+        line = self._lines.get(name)
+        if line is None:
+            self._lines[name] = _Line()
+        elif line.active < self._concurrency:
+            line.active += 1
+        else:
+            line.waiting = line.waiting or OrderedDict()
+            line.waiting[job] = on_first
+            return False
+        return True
+
+    def leave_line(self, name: Hashable, job: PendingJob) -> None:
+        """Remove a call that has ended, and let the next one be sent."""
+        if job in self._out_of_line:
+            self._out_of_line.remove(job)
+            return
+
+        line = self._lines[name]
+        if not line.waiting:
+            line.active -= 1
+            if not line.active:
+                del self._lines[name]
+        elif line.waiting.pop(job, None) is None:
+            self._advance(line, line.waiting, job)
+
+    def step_aside(self, name: Hashable, job: PendingJob) -> bool:
+        """Let the later calls of a line overtake one that is first, but cannot be sent.
+
+        Return False if they already may.
+        """
+        if job in self._out_of_line:
+            return False
+        self.leave_line(name, job)
+        self._out_of_line.add(job)
+        return True
+
+    def _advance(
+        self, line: _Line, waiting: OrderedDict[PendingJob, OnFirst], ended: PendingJob
+    ) -> None:
+        now = trio.current_time()
+        if ended.attempt and now >= ended.deadline:
+            line.is_overloaded = True
+        elif ended.attempt:
+            line.run_time = now - ended.sent_at
+
+        # Under overload, the oldest call is always about to time out, and would waste its turn.
+        # It cannot run after a later call either, so it is left to its timeout.
+        cutoff = now + line.run_time
+        job, on_first = waiting.popitem(last=False)
+        while line.is_overloaded and job.deadline < cutoff and waiting:
+            if next(reversed(waiting)).deadline < cutoff:
+                break
+            self._out_of_line.add(job)
+            job, on_first = waiting.popitem(last=False)
+        on_first(job)

@@ -1,0 +1,433 @@
+"""The process that serves a function with ``shards``. It extends the worker of jobs.
+
+A job needs a ticket from the owner of the shards before the scheduler sees it, so a job that waits
+for its key takes no slot. A job whose key is elsewhere is redirected, or forwarded if its caller
+could not follow.
+"""
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import trio
+
+from barnacle_trio._base.errors import ProcessDown
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.links import NOCONNECTION
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._calls.jobs.protocol import ERROR, LOST, OK, SCOPE, Level, Payload
+from barnacle_trio._calls.jobs.queue_items import JobRequest, Lane, Reservation
+from barnacle_trio._calls.jobs.scheduler import MAX_QUEUED_BYTES, MAX_QUEUED_REQUESTS, Scheduler
+from barnacle_trio._calls.jobs.sessions import SubmitterSession
+from barnacle_trio._calls.jobs.timers import Timers
+from barnacle_trio._calls.jobs.worker import JobWorker, WorkerOptions
+from barnacle_trio._execution.executors import Executors
+from barnacle_trio._execution.failure import Failure
+from barnacle_trio._execution.running import RunningCall
+from barnacle_trio._execution.thread_pool import DedicatedThread
+from barnacle_trio.etf import Atom, Pid, encode
+from .holders import Holders, holders_of
+from .introductions import Introductions
+from .owner import ShardOwner
+from .protocol import (
+    FORWARDED,
+    KEY_MOVED,
+    MAX_NAMED_WORKERS,
+    MOVED,
+    WITHDRAW,
+    WORKERS,
+    Redirect,
+    keyed_group,
+    read_name,
+)
+from .tickets import Ticket
+
+# Seconds after which a job whose shard has no owner goes back to its caller, with the cause.
+OWNERLESS_TIMEOUT = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class KeyedFunction:
+    """What a `KeyedWorker` needs besides its `WorkerOptions`."""
+
+    label: str
+    shards_name: str
+    is_stream: bool
+    owner: ShardOwner
+    holders: Holders
+    introductions: Introductions
+    load_key: Callable[[Any], Any]  # Returns the key of a request, or raises.
+    declare: Callable[[Exception], Exception]  # Prepares an exception that ``raises`` may list.
+    forward: Callable[[Any, Any], Awaitable[Any]]  # Takes a request and its key. Returns a result.
+
+
+class _JobTicket(Ticket):
+    """The ticket of a job. A decision can come in the middle of scheduling, so it is deferred."""
+
+    __slots__ = ("is_admitted", "request", "timer", "token", "worker")
+
+    is_admitted: bool
+    request: JobRequest
+    timer: int  # Set while it waits.
+    token: bytes | None  # Set once the job is in `Holders`.
+    worker: KeyedWorker
+
+    def on_admit(self) -> None:
+        self.is_admitted = True
+        if self.timer:
+            self.worker.defer(self, self.worker.start_late)
+
+    def on_redirect(self, node: NodeName | None) -> None:
+        self.worker.defer(self, partial(self.worker.redirect, node))
+
+    def on_failure(self, failure: Failure) -> None:
+        self.worker.defer(self, partial(self.worker.fail_entry, failure))
+
+    def on_cancel(self, reason: str) -> None:
+        self.worker.interrupt(self.request)
+
+
+class _KeyedScheduler(Scheduler):
+    """Sees only the jobs that its worker has admitted."""
+
+    _output: KeyedWorker
+    takes_nested_jobs = True  # During a drain.
+
+    def accepts(self, lane: Lane) -> bool:
+        # The calls that a hand-over waits for may be waiting for these.
+        return Scheduler.accepts(self, lane) or (
+            self.takes_nested_jobs and lane.is_pinned and lane.level is not Level.TOP
+        )
+
+    def answer(
+        self,
+        reservation: Reservation,
+        number: int,
+        requests: list[JobRequest],
+        now: float,
+        decode_seconds: float = 0.0,
+    ) -> None:
+        super().answer(reservation, number, self._output.admit(requests, now), now, decode_seconds)
+
+    def offer(self, requests: list[JobRequest], now: float) -> None:
+        Scheduler.offer(self, self._output.admit(requests, now), now)
+
+    def add_name_call(self, request: JobRequest) -> None:
+        self._enqueue(self._output.admit([request], trio.current_time()))
+
+    def add_pid_call(self, request: JobRequest, now: float) -> None:
+        self.add_name_call(request)
+
+    def add_admitted(self, request: JobRequest) -> None:
+        """Queue a job that has waited for its key, and now waits for a slot without a limit."""
+        self._enqueue([request])
+
+    def schedule(self, now: float) -> float:
+        worker = self._output
+        if worker.deferred or now >= worker.timers.next_deadline:
+            worker.run_due_work(now)
+        return min(Scheduler.schedule(self, now), worker.timers.next_deadline)
+
+
+class KeyedWorker(JobWorker):
+    """Runs each job under a ticket for its key."""
+
+    scheduler_class = _KeyedScheduler
+    _scheduler: _KeyedScheduler
+
+    def __init__(
+        self,
+        function: KeyedFunction,
+        options: WorkerOptions,
+        processes: Processes,
+        executors: Executors,
+        nursery: trio.Nursery,
+        thread: DedicatedThread | None,
+    ) -> None:
+        super().__init__(options, processes, executors, nursery, thread)
+        self._nursery = nursery
+        self.deferred: deque[tuple[_JobTicket, Callable[[_JobTicket], None]]] = deque()
+        self.timers = Timers()
+        self._function = function
+        self._owner = function.owner
+        self._tickets: dict[JobRequest, _JobTicket] = {}
+        self._forwarded: dict[JobRequest, trio.CancelScope] = {}
+        # The jobs that wait for their keys or were forwarded, and the size of their arguments.
+        self._held: dict[JobRequest, None] = {}
+        self._held_bytes = 0
+        # The nodes to which each submitter can be redirected.
+        self._reachable = WeakKeyDictionary[SubmitterSession, frozenset[NodeName]]()
+        self._sessions.on_command = self._handle_command
+
+    async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
+        group = keyed_group(self.name, self._function.shards_name)
+        groups.join(self._endpoint.inbox, SCOPE, group)
+        await super().run(groups, task_status)
+
+    # -- admission --------------------------------------------------------------------------------
+
+    def admit(self, requests: list[JobRequest], now: float) -> list[JobRequest]:
+        """Return the jobs that may run now. The others wait here, or are answered."""
+        admitted = []
+        for request in requests:
+            if self._is_draining and not self._scheduler.accepts(request.lane):
+                self.refuse([request])
+                continue
+            try:
+                ticket = self._create_ticket(request)
+                self._owner.admit(ticket)
+            except Exception as error:
+                self._fail(request, Failure.capture(error))
+                continue
+
+            self._tickets[request] = ticket
+            if ticket.is_admitted:
+                self._take_key(ticket)
+                admitted.append(request)
+            elif len(self._held) >= MAX_QUEUED_REQUESTS or self._held_bytes >= MAX_QUEUED_BYTES:
+                self._send_back(ticket, Redirect(None, None))
+            else:
+                self._hold(request)
+                self._watch(ticket, now)
+        return admitted
+
+    def _create_ticket(self, request: JobRequest) -> _JobTicket:
+        function = self._function
+        key = function.load_key(request.argument)
+        callers = tuple(holders_of(request.argument).split())
+        is_call = not function.is_stream
+        if callers and is_call and function.holders.is_held((function.shards_name, key), callers):
+            raise RuntimeError(
+                f"{function.label}() was called for a key that one of its callers holds, so each "
+                "would wait for the other: call the function directly, without node.run"
+            )
+
+        ticket = _JobTicket(key, callers, function.is_stream)
+        ticket.worker = self
+        ticket.request = request
+        ticket.is_admitted = False
+        ticket.timer = 0
+        ticket.token = None
+        return ticket
+
+    def _take_key(self, ticket: _JobTicket) -> None:
+        if not ticket.is_stream:
+            key = (self._function.shards_name, ticket.key)
+            ticket.token = self._function.holders.add(key, ticket.request.argument)
+
+    def _hold(self, request: JobRequest) -> None:
+        self._held[request] = None
+        self._held_bytes += request.size
+
+    def _unhold(self, request: JobRequest) -> None:
+        if request in self._held:
+            del self._held[request]
+            self._held_bytes -= request.size
+
+    def _release(self, request: JobRequest) -> None:
+        """Give up the ticket of a job that has ended, or will not start here."""
+        ticket = self._tickets.pop(request, None)
+        if ticket is None:
+            return
+
+        if ticket.token is not None:
+            self._function.holders.remove(ticket.token)
+        if ticket.timer:
+            self.timers.cancel(ticket.timer)
+            self._unhold(request)
+        self._owner.release(ticket)
+
+    # -- jobs that wait for their keys ------------------------------------------------------------
+
+    def defer(self, ticket: _JobTicket, action: Callable[[_JobTicket], None]) -> None:
+        """Call ``action`` in the next step, unless the ticket is released before."""
+        self.deferred.append((ticket, action))
+        self.wake()
+
+    def run_due_work(self, now: float) -> None:
+        while self.deferred:
+            ticket, action = self.deferred.popleft()
+            if self._tickets.get(ticket.request) is ticket:
+                action(ticket)
+        self.timers.run_expired(now)
+        self._sessions.send_results()
+
+    def start_late(self, ticket: _JobTicket) -> None:
+        self.timers.cancel(ticket.timer)
+        self._unhold(ticket.request)
+        self._take_key(ticket)
+        self._scheduler.add_admitted(ticket.request)
+
+    def redirect(self, node: NodeName | None, ticket: _JobTicket) -> None:
+        request = ticket.request
+        reachable = self._reachable_by(request)
+        if reachable is not None and node is None:
+            is_willing = not self._phase.is_out_of_service  # If so, it can say what stops it.
+            cause = self._owner.explain_wait(ticket) if is_willing else None
+            self._send_back(ticket, Redirect(None, cause))
+        elif reachable is not None and node in reachable:
+            self._send_back(ticket, Redirect(node, None))
+        elif reachable is not None and not self._may_forward(request):
+            cause = f"{node} should run the call, but is not connected to its caller"
+            self._send_back(ticket, Redirect(None, cause))
+        else:
+            self._release(request)
+            self._hold(request)
+            scope = self._forwarded[request] = trio.CancelScope()
+            self._context.run(self._nursery.start_soon, self._forward, request, ticket.key, scope)
+
+    def fail_entry(self, failure: Failure, ticket: _JobTicket) -> None:
+        error = failure.exception
+        if isinstance(error, Exception):
+            failure = Failure.capture(self._function.declare(error))
+        failure = replace(failure, exception=None)  # The owner has logged it.
+        self._release(ticket.request)
+        self._fail(ticket.request, failure)
+
+    def interrupt(self, request: JobRequest) -> None:
+        """Stop an admitted job, because this node is giving up its key."""
+        self.wake()
+        if request.turn in self._turns:
+            self._turns[request.turn].shorten()  # That returns the job if it has not started.
+        if request.is_cancelled:
+            return
+
+        if request.turn in self._turns:
+            request.owner.finish(request, LOST, encode(KEY_MOVED), None)
+            self._cancel(request)
+        else:
+            self.refuse([request])
+            self._scheduler.cancel(request)
+
+    def _watch(self, ticket: _JobTicket, now: float) -> None:
+        """Check on a waiting job soon, and also just before its caller gives up."""
+        due = now + OWNERLESS_TIMEOUT
+        deadline = ticket.request.deadline or math.inf
+        due = min(due, deadline) if deadline > now else due
+        ticket.timer = self.timers.add(due, partial(self._check_wait, ticket, due))
+
+    def _check_wait(self, ticket: _JobTicket, now: float) -> None:
+        if ticket.is_admitted:
+            return
+        cause = self._owner.explain_wait(ticket)
+        if cause is None or self._reachable_by(ticket.request) is None:
+            self._watch(ticket, now)
+        else:
+            self._send_back(ticket, Redirect(self._processes.signals.local, cause))
+
+    def _send_back(self, ticket: _JobTicket, redirect: Redirect) -> None:
+        request = ticket.request
+        if self._reachable_by(request) is None:
+            self.refuse([request])
+        else:
+            self._release(request)
+            request.owner.finish(request, MOVED, encode(redirect.to_term()), None)
+
+    def _fail(self, request: JobRequest, failure: Failure) -> None:
+        call = RunningCall(self.name)
+        call.started_at = now = trio.current_time()
+        super().job_ended(request, failure, call, now)
+
+    # -- callers ----------------------------------------------------------------------------------
+
+    def _handle_command(self, session: SubmitterSession, command: tuple[Any, ...]) -> None:
+        match command:
+            case (tag, list(terms)) if tag is WORKERS:
+                names = frozenset(filter(None, map(read_name, terms[:MAX_NAMED_WORKERS])))
+                self._reachable[session] = names
+                if not self._phase.is_out_of_service:
+                    self._function.introductions.meet(names)
+            case (tag, int(attempt)) if tag is WITHDRAW and attempt in session.requests:
+                self._withdraw(session.requests[attempt])
+
+    def _withdraw(self, request: JobRequest) -> None:
+        """Send a job back if it still waits for its key or a slot."""
+        ticket = self._tickets.get(request)
+        if ticket is not None and request.turn is None:
+            self._send_back(ticket, Redirect(None, self._owner.explain_wait(ticket)))
+            self._scheduler.cancel(request)
+
+    def _reachable_by(self, request: JobRequest) -> frozenset[NodeName] | None:
+        """Return the workers that a job's caller knows, or None if it follows no redirects."""
+        session = request.owner
+        return self._reachable.get(session) if type(session) is SubmitterSession else None
+
+    def _may_forward(self, request: JobRequest) -> bool:
+        is_local = request.lane.node == self._processes.signals.local
+        return not is_local and FORWARDED not in request.argument
+
+    async def _forward(self, request: JobRequest, key: Any, scope: trio.CancelScope) -> None:
+        try:
+            with scope:
+                outcome = await self._run_forwarded(request, key)
+                if not scope.cancel_called:
+                    request.owner.finish(request, *outcome)
+        finally:
+            del self._forwarded[request]
+            self._unhold(request)
+            self.wake()
+
+    async def _run_forwarded(
+        self, request: JobRequest, key: Any
+    ) -> tuple[Atom, Payload, Failure | None]:
+        try:
+            result = await self._function.forward(request.argument, key)
+            return OK, self._options.encode(result, self._limits), None
+        except ProcessDown as error:
+            return LOST, encode(error.reason), None
+        except trio.ClosedResourceError:
+            return LOST, encode(NOCONNECTION), None
+        except Exception as error:
+            failure = Failure.capture(error)
+            failure.take_exception()  # The owner has logged it.
+            return ERROR, encode(failure.reason), failure
+
+    # -- the ends of jobs, and of the worker ------------------------------------------------------
+
+    def job_ended(self, request: JobRequest, result: Any, call: RunningCall, now: float) -> None:
+        JobWorker.job_ended(self, request, result, call, now)
+        self._release(request)
+
+    def refuse(self, requests: list[JobRequest]) -> None:
+        unstarted = [request for request in requests if request not in self._forwarded]
+        super().refuse(unstarted)
+        for request in unstarted:
+            self._release(request)
+
+    def _cancel(self, request: JobRequest) -> None:
+        if request in self._forwarded:
+            self._forwarded[request].cancel("the call was cancelled")
+            return
+
+        super()._cancel(request)
+        if request.turn not in self._turns:
+            self._release(request)
+
+    def _unfinished(self) -> int:
+        must_announce = self._is_draining and self._scheduler.takes_nested_jobs
+        return super()._unfinished() + len(self._held) + must_announce
+
+    def _start_drain(self) -> None:
+        self._scheduler.takes_nested_jobs = self._owner.holds_shards
+        if self._scheduler.takes_nested_jobs:
+            self._owner.release_callbacks[self._refuse_nested_jobs] = None
+
+        self._scheduler.drain()
+        self.refuse([request for request in self._held if self._scheduler.is_closing(request.lane)])
+        super()._start_drain()
+
+    def _refuse_nested_jobs(self) -> None:
+        del self._owner.release_callbacks[self._refuse_nested_jobs]
+        self._start_drain()
+        self.wake()
+
+    def _stop(self, reason: Any) -> None:
+        self._owner.release_callbacks.pop(self._refuse_nested_jobs, None)
+        super()._stop(reason)
+        for request in [*self._tickets, *self._forwarded]:
+            self._cancel(request)
