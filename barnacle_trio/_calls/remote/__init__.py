@@ -13,6 +13,7 @@ many calls   `many.py`, `many_timeouts.py`          `batches.py`
 all workers  `everywhere.py`, `search.py`,          `census.py`
              `incomplete.py`
 a stream     `reading.py`, `stream_attempt.py`      `stream_server.py`
+by key       `keys.py`, `key_parameter.py`          `keyed_serving.py`
 ===========  =====================================  ==========================================
 
 During a deployment, the two sides have different versions of a function. `binding.py` fits a call

@@ -13,6 +13,10 @@ a node's shards    `service.py` attaches servers to the `owner.py` of each `Shar
 admission          a call has one of the `tickets.py`, and waits for its key in `turns.py`
 open keys          `blocks.py` opens and closes them, also those of `listing.py`; `runners.py` runs
                    the user's code, and `failures.py` logs and counts its errors
+a call's caller    `routes.py` keeps the calls for a key in order, and finds their node;
+                   `dispatcher.py` and `submitter.py` send them there, with `protocol.py`
+a call's worker    `worker.py` gets its ticket, or redirects it; `holders.py` finds a call that
+                   waits for its own caller, and `introductions.py` dials the workers that it names
 the status         `snapshot.py`
 =================  ================================================================================
 """
