@@ -54,6 +54,10 @@ class Witness:
     def now(self):
         return min(self._clock(), self._closed_at)
 
+    @property
+    def is_closed(self):
+        return self._closed_at < math.inf
+
     def close(self):
         """Stop recording, so that the cluster's shutdown does not count."""
         self._closed_at = self.now
@@ -63,24 +67,33 @@ class Witness:
     @contextmanager
     def owning(self, owner, resource):
         """Enclose the code that must run on only one node at a time."""
-        tenure = Tenure(owner, resource, self.now)
-        if self._closed_at == math.inf:
-            self.tenures.append(tenure)
+        tenure = self.record_begin(owner, resource, self.now)
         ending = "cancelled"
         try:
             yield
             ending = "finished"
         finally:
-            self._end(tenure, ending)
+            self._end(tenure, ending, self.now)
+
+    def record_begin(self, owner, resource, at):
+        tenure = Tenure(owner, resource, at)
+        if not self.is_closed:
+            self.tenures.append(tenure)
+        return tenure
+
+    def record_cancellation(self, owner, resource, at):
+        for tenure in self.of(resource):
+            if tenure.owner == owner:
+                self._end(tenure, "cancelled", at)
 
     def record_death(self, owner):
         for tenure in self.tenures:
             if tenure.owner == owner:
-                self._end(tenure, "killed")
+                self._end(tenure, "killed", self.now)
 
-    def _end(self, tenure, ending):
-        if not tenure.ending and self._closed_at == math.inf:
-            tenure.end, tenure.ending = self.now, ending
+    def _end(self, tenure, ending, at):
+        if not tenure.ending and not self.is_closed:
+            tenure.end, tenure.ending = at, ending
 
     @contextmanager
     def frozen(self, owner):
@@ -122,6 +135,16 @@ class Witness:
             for since, until in pairwise(sorted({begin, end, *changes}))
             if not any(frozen_at <= since < thawed_at for frozen_at, thawed_at in freezes)
         ]
+
+    def gaps(self, resource):
+        """Yield the beginning and the end of each time without an owner."""
+        free_since = 0.0
+        for tenure in sorted(self.of(resource), key=lambda tenure: tenure.begin):
+            if free_since < tenure.begin:
+                yield free_since, tenure.begin
+            free_since = max(free_since, tenure.end)
+        if free_since < self.now:
+            yield free_since, self.now
 
     def takeover_seconds(self, resource, since):
         """Return the time from ``since`` until the next owner began, or infinity if none has."""

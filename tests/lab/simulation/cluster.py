@@ -1,5 +1,6 @@
 """The processes of a simulated cluster, and their faults."""
 
+import math
 import random
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from types import SimpleNamespace
@@ -36,7 +37,10 @@ class Process:
         self.host = host
         self.name = NodeName(f"{host}@memory")
         self.listed_at = listed_at
-        self.is_alive = True
+        self.started_at = trio.current_time()
+        self.ended_at = math.inf
+        self.is_leaving = self.is_draining = False
+        self.is_hidden = False
         self.pause = None
         self.node = self.barnacle = self.nursery = self._root_task = None
         self._exited = trio.Event()
@@ -44,9 +48,14 @@ class Process:
     def __repr__(self):
         return f"<process on {self.host}>"
 
+    @property
+    def is_alive(self):
+        return self.ended_at == math.inf
+
     async def _run(self, program, options, *, task_status):
         cluster = self.cluster
         self._root_task = trio.lowlevel.current_task()
+        self.is_hidden = options.get("hidden", False)
         strategy = cluster.discovery(cluster, self)
         async with (
             cluster.network.open_node(self.name, **options) as self.node,
@@ -58,7 +67,7 @@ class Process:
             task_status.started()
             await trio.sleep_forever()
 
-        self.is_alive = False
+        self.ended_at = min(self.ended_at, trio.current_time())
         self._exited.set()
 
     def start_soon(self, function, *arguments):
@@ -73,12 +82,14 @@ class Process:
             self.nursery.cancel_scope.cancel()
 
         self.cluster.registrations.pop(self.name, None)
-        self.listed_at = float("inf")
+        self.listed_at = math.inf
+        self.is_leaving = self.is_draining = True
         self.start_soon(drain_and_exit)
         await self._exited.wait()
 
     async def close(self):
         """End the program without a drain, and wait until the process has exited."""
+        self.is_leaving = True
         self.nursery.cancel_scope.cancel()
         await self._exited.wait()
 
@@ -91,7 +102,7 @@ class Process:
         self._end(powers_off=True)
 
     def _end(self, *, powers_off):
-        self.is_alive = False
+        self.ended_at = trio.current_time()
         self.cluster.pauses.pause(self._root_task)
         self.cluster.network.end_process(self.name, powers_off=powers_off)
         self.cluster.witness.record_death(self.name)
@@ -130,7 +141,9 @@ class Simulation:
         self.node_options = node_options
         self.network = Network(nursery, random.Random(seed))
         self.witness = Witness(trio.current_time)
+        self.hosts = []  # The static list of nodes. `start` adds to it.
         self.processes = {}  # The latest one of each host.
+        self.all_processes = []
         self.registrations = {}  # When each node has last reached the registry.
 
     def __getitem__(self, host):
@@ -148,8 +161,11 @@ class Simulation:
         """
         for host in hosts:
             assert host not in self.processes or not self[host].is_alive, f"{host} is running"
+            if host not in self.hosts:
+                self.hosts.append(host)
             self.network.power_on(host)
             self.processes[host] = Process(self, host, trio.current_time() + listed_after)
+            self.all_processes.append(self[host])
 
         options = self.node_options | node_options
         for host in hosts:

@@ -16,14 +16,14 @@ def static(cluster, _process):
     """A list of all nodes that have ever been started."""
 
     async def find_nodes(local):
-        return await epmd([process.name for process in cluster.processes.values()])(local)
+        return await epmd([f"{host}@memory" for host in cluster.hosts])(local)
 
     return FunctionStrategy("static", find_nodes)
 
 
 def seeds(cluster, _process):
     """`peers_of`, with the first two nodes as its seeds."""
-    return peers_of([process.name for process in cluster.processes.values()][:2])
+    return peers_of([f"{host}@memory" for host in cluster.hosts[:2]])
 
 
 def registry(cluster, process):
@@ -47,7 +47,7 @@ def gossip(cluster, process):
         return _recently_heard(cluster, process.host, heard_at, GOSSIP_TTL)
 
     strategy = FunctionStrategy("gossip", find_nodes)
-    strategy.announces = True
+    strategy.announces = strategy.lists_reachable = True
     return strategy
 
 

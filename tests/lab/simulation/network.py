@@ -4,7 +4,6 @@ Its faults take the names of hosts. The node ``a@memory`` runs on the host ``a``
 """
 
 import contextvars
-import math
 from collections import deque
 from itertools import product
 
@@ -36,7 +35,7 @@ class Socket(trio.abc.Stream):
         self._changed = trio.lowlevel.ParkingLot()
 
     async def send_all(self, data):
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint_if_cancelled()
         self._check_usable()
         if data:
             self.send_nowait(bytes(data))
@@ -72,10 +71,13 @@ class Socket(trio.abc.Stream):
         self._changed.unpark_all()
 
     async def receive_some(self, max_bytes=None):
-        await trio.lowlevel.checkpoint()
+        if self._has_arrival():
+            await trio.lowlevel.checkpoint()
         self._check_usable()
         while not self._has_arrival():
-            with trio.move_on_at(self._received[0][0] if self._received else math.inf):
+            if self._received:
+                await trio.sleep_until(self._received[0][0])
+            else:
                 await self._changed.park()
             self._check_usable()
 
@@ -126,7 +128,7 @@ class Network(MemoryNetwork):
     def __init__(self, nursery, rng):
         super().__init__()
         self.loss = 0.0
-        self.max_latency = 0.005
+        self.max_latency = 1 / 256
         self.cuts = set()
         self.sockets = []
         self._powered_off = set()
@@ -179,7 +181,8 @@ class Network(MemoryNetwork):
         return not self.is_cut(source, target) and self._rng.random() >= self.loss
 
     def choose_latency(self):
-        return self._rng.uniform(0.1, 1) * self.max_latency
+        # With few values that add up exactly, many packets share one pass of the event loop.
+        return self._rng.choice((0.5, 1)) * self.max_latency
 
     def call_later(self, seconds, function, *arguments):
         async def wait_and_call():
