@@ -1,13 +1,13 @@
 """The programs of the rolling upgrade. They use only what the manual of the release shows.
 
-Usage: ``python replica.py replica NAME FOLDER``, or ``python replica.py client NAME FOLDER``.
-Both append what they do to ``FOLDER/journal``, and end cleanly on SIGTERM.
+Usage: ``python replica.py member|guest|client NAME FOLDER``. The first two are replicas. All
+append what they do to ``FOLDER/journal``, and end cleanly on SIGTERM.
 """
 
 import itertools
 import signal
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -56,6 +56,13 @@ async def keep_locking(node):
         await trio.sleep(0.1)
 
 
+async def hold_until_drained(node):
+    with suppress(trio.ClosedResourceError):
+        async with node.lock(Atom("seat")):
+            with owning("seat"):
+                await trio.sleep_forever()
+
+
 async def be_the_singleton():
     with owning("singleton"):
         await trio.sleep_forever()
@@ -64,12 +71,13 @@ async def be_the_singleton():
 async def replica(signals):
     strategy = remember(local_epmd(), FOLDER / f"{NAME}.json")
     async with (
-        open_node(f"{NAME}@127.0.0.1", member=True) as node,
+        open_node(f"{NAME}@127.0.0.1", member=ROLE == "member") as node,
         open_barnacle(strategy, node) as barnacle,
         trio.open_nursery() as servers,
     ):
         await servers.start(node.serve, work)
         servers.start_soon(node.run_singleton, Atom("leader"), be_the_singleton)
+        servers.start_soon(hold_until_drained, node)
         async with trio.open_nursery() as tasks:
             tasks.start_soon(keep_locking, node)
             await anext(signals)
@@ -96,7 +104,7 @@ async def client(signals):
 
 async def main():
     with trio.open_signal_receiver(signal.SIGTERM) as signals:
-        await {"replica": replica, "client": client}[ROLE](signals)
+        await (client if ROLE == "client" else replica)(signals)
 
 
 trio.run(main)

@@ -45,8 +45,9 @@ end)
 
 
 class Cluster:
-    def __init__(self, stack, folder, package_root, variables):
+    def __init__(self, stack, folder, package_root, variables, role):
         self._stack = stack
+        self._role = role
         self._folder = folder
         self._package_root = package_root
         self._variables = variables
@@ -57,7 +58,8 @@ class Cluster:
     def entries(self):
         return [line.split() for line in self.journal.read_text().splitlines()]
 
-    async def start(self, version, role, name):
+    async def start(self, version, name):
+        role = self._role if name in REPLICAS else "client"
         env = environment(self._package_root(version)) | self._variables
         program = run_program(sys.executable, "-P", PROGRAM, role, name, self._folder, env=env)
         self._programs[name] = await self._stack.enter_async_context(program)
@@ -86,10 +88,10 @@ class Cluster:
     async def deploy(self, version, *, old_client, new_client):
         for name in REPLICAS:
             await self.stop(name)
-            await self.start(version, "replica", name)
+            await self.start(version, name)
             await self.wait_for_progress()
 
-        await self.start(version, "client", new_client)
+        await self.start(version, new_client)
         await self.wait_for_progress()
         await self.stop(old_client)
 
@@ -115,11 +117,14 @@ def check_journal(entries):
             assert owners.setdefault(resource, name) == name, f"{name} is a second owner"
         elif action == "frees":
             del owners[resource]
-    assert sum(entry[:2] == ["takes", "singleton"] for entry in entries) > 2
+    for resource in ("singleton", "seat"):
+        assert sum(entry[:2] == ["takes", resource] for entry in entries) > 2
 
 
-@pytest.mark.parametrize("transport", ["tcp", "tls"])
-async def test_upgrade_and_rollback_under_load(transport, mapper, package_root, tmp_path):
+@pytest.mark.parametrize(
+    ("transport", "role"), [("tcp", "member"), ("tls", "member"), ("tcp", "guest")]
+)
+async def test_upgrade_and_rollback_under_load(transport, role, mapper, package_root, tmp_path):
     release = RELEASES[-1]
     variables = {"BARNACLE_COOKIE": COOKIE}
     flags = ["-start_epmd", "false"]
@@ -131,7 +136,7 @@ async def test_upgrade_and_rollback_under_load(transport, mapper, package_root, 
         flags += lab.flags(tls)
 
     async with AsyncExitStack() as stack:
-        cluster = Cluster(stack, tmp_path, package_root, variables)
+        cluster = Cluster(stack, tmp_path, package_root, variables, role)
         elixir = await stack.enter_async_context(
             run_program(
                 *("elixir", "--name", unique("elixir"), "--cookie", COOKIE),
@@ -142,8 +147,8 @@ async def test_upgrade_and_rollback_under_load(transport, mapper, package_root, 
         await elixir.line("ready", seconds=TIMEOUT_SECONDS)
 
         for name in REPLICAS:
-            await cluster.start(release, "replica", name)
-        await cluster.start(release, "client", "old")
+            await cluster.start(release, name)
+        await cluster.start(release, "old")
         await cluster.wait_for_progress(elixir=False)
         await elixir.write("start\n")
         await cluster.wait_for_progress()
