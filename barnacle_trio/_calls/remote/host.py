@@ -24,6 +24,8 @@ from barnacle_trio._status.tracker import Overview
 from barnacle_trio.etf import Reference
 
 if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.owner import ShardOwner
+    from barnacle_trio._calls.shards.service import ShardService
     from .census import Census
 
 
@@ -43,7 +45,10 @@ class Host(Protocol):
     overview: Overview
     cluster: ClusterServices
     census: Census
+    shard_owners: dict[str, ShardOwner]
 
+    @property
+    def shards(self) -> ShardService: ...
     def check_open(self) -> None: ...
     async def connect_peer(self, name: str) -> None: ...
     def create_submitter(self, name: str, level: Level, **options: Any) -> Submitter: ...
