@@ -52,7 +52,7 @@ class Cordon:
     async def cordon(self, grace: float) -> bool:
         self._node.check_open()
         check_seconds("grace", grace, allow_zero=True, finite=True)
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await trio.lowlevel.checkpoint()  # A served function may have started inside its scheduler.
         self.start(grace)
         is_done = await self.wait(grace)
         self._node.check_open()
@@ -60,9 +60,8 @@ class Cordon:
 
     async def uncordon(self) -> None:
         self._node.check_open()
-        await trio.lowlevel.checkpoint_if_cancelled()
+        await trio.lowlevel.checkpoint()
         self.end()
-        await trio.lowlevel.cancel_shielded_checkpoint()
 
     def start(self, grace: float, requester: NodeName | None = None) -> None:
         if not self._phase.is_cordoned:
