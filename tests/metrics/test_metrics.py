@@ -21,7 +21,7 @@ from opentelemetry.sdk.metrics import MeterProvider
 from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from barnacle_trio import ConnectError, metrics, open_barnacle
+from barnacle_trio import ConnectError, Shards, metrics, open_barnacle
 from barnacle_trio._node.monitoring.metrics import MetricsWriter
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._status.model import Condition
@@ -325,6 +325,7 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
     ):
         await barnacle.refresh()
         await nursery.start(node.serve, nap)
+        await nursery.start(node.run_sharded, Shards("feeds", str), print, [])
         await node.run(nap, 0)
         series = parse_series(metrics.prometheus_text(node))
         nursery.cancel_scope.cancel()
@@ -363,7 +364,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 16
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 19
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 

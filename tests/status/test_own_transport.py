@@ -7,7 +7,7 @@ import trio
 
 from barnacle_trio import Atom, custom_transport, epmd, open_barnacle
 from barnacle_trio._status.render import render_text
-from barnacle_trio.page._server import _refresh
+from barnacle_trio.page._actions import NodeControls
 from barnacle_trio.testing import ScriptedStrategy, open_memory_nodes
 from tests.support.barnacles import A, B, C
 
@@ -171,7 +171,7 @@ async def test_failure_inside_a_nursery_is_named(autojump_clock, a, b, caplog):
     async with open_barnacle(epmd([A]), transport, registered_name="barnacle"):
         _ok, result = await b.call(("barnacle", a.name), Atom("refresh"))
         assert result[Atom("failed")] == {A.encode(): b"ConnectionRefusedError"}
-        assert "(ConnectionRefusedError)" in await _refresh(a)
+        assert "(ConnectionRefusedError)" in await NodeControls(a)._refresh()
         assert a.status().peers[A].error.text == "ConnectionRefusedError"
         assert "ConnectionRefusedError" in render_text(a.status().as_json())
 

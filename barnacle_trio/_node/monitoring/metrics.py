@@ -24,6 +24,7 @@ from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
 from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
 from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, BarnacleInfo
 from .function_metrics import function_histograms, function_metrics, lost_function_metric
+from .ownership import shard_metrics
 from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -106,6 +107,7 @@ class NodeMetrics:
             *self._message_metrics(),
             *self._job_metrics(),
             *self._singleton_metrics(),
+            *self._ownership_metrics(),
             *self._task_metrics(),
             *function_metrics(self._functions, final=final),
             lost_function_metric(self._view.lost_functions.current()),
@@ -209,6 +211,15 @@ class NodeMetrics:
         if info is not None:
             samples = (Sample({"state": state}, getattr(info, state)) for state in SINGLETON_STATES)
             yield replace(SINGLETONS_GAUGE, samples=tuple(samples))
+
+    def _ownership_metrics(self) -> Iterator[Metric]:
+        now = trio.current_time()
+        text = "1 while this node is stopped, and owns or wants something that needs a lock."
+        yield _gauge("stopped", "{node}", text, int(self._view.stop(now) is not None))
+
+        text = "1 while this node is cordoned."
+        yield _gauge("cordoned", "{node}", text, int(self._view.phase.is_cordoned))
+        yield from shard_metrics(self._view.shards(now))
 
     def _task_metrics(self) -> Iterator[Metric]:
         totals = self._view.program_crashes.totals

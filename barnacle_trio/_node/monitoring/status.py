@@ -1,5 +1,7 @@
 """Collects the data for `Node.status`."""
 
+from __future__ import annotations
+
 import json
 import logging
 import math
@@ -9,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from operator import attrgetter
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from barnacle_trio import __version__
 from barnacle_trio._base.containers import SlidingMax
@@ -17,9 +19,10 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._beam.connections.network import Network
 from barnacle_trio._beam.connections.peers import ConnectionManager
+from barnacle_trio._beam.owners.quorum_keeper import QuorumKeeper
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.router import Processes
-from barnacle_trio._core.supervision.crashes import CrashStreak, program_crashes
+from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS, CrashStreak, program_crashes
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio._execution.running import RunningCalls
 from barnacle_trio._status.conditions import (
@@ -38,13 +41,20 @@ from barnacle_trio._status.model import (
     NodeStatus,
     ProcessesInfo,
     ReadOnlyDict,
+    ShardsInfo,
     SingletonsInfo,
     StatusFinding,
+    StopInfo,
     utc,
 )
+from barnacle_trio._status.ownership import add_ownership
 from barnacle_trio._status.tracker import Overview
 from .lost_functions import LostFunctions
+from .ownership import shards_info, stop_info
 from .watchdog import LoopMonitor
+
+if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.snapshot import ShardsSnapshot
 
 # The limit on peers in a status sent to other programs. Many more would stall the event loop.
 MAX_STATUS_PEERS = 1000
@@ -79,6 +89,8 @@ class StatusCollector:
         get_members: Callable[[], frozenset[NodeName]],
         get_singletons: Callable[[], SingletonsInfo | None],
         get_singleton_crashes: Callable[[], Iterable[CrashStreak]],
+        get_quorum: Callable[[], QuorumKeeper],
+        get_shards: Callable[[], Iterable[ShardsSnapshot]],
     ) -> None:
         self._identity = manager.identity
         self._hidden = manager.settings.hidden
@@ -91,6 +103,9 @@ class StatusCollector:
         self._get_members = get_members
         self.get_singletons = get_singletons
         self._get_singleton_crashes = get_singleton_crashes
+        self._get_quorum = get_quorum
+        self._get_shards = get_shards
+        self.phase = manager.phase
         self.program_crashes = program_crashes()
         self.lost_functions = LostFunctions(groups)
 
@@ -209,6 +224,14 @@ class StatusCollector:
         streaks = (*self._get_singleton_crashes(), *self.program_crashes.children)
         return [streak for streak in streaks if streak.is_alarming(now)]
 
+    def stop(self, now: float) -> StopInfo | None:
+        return stop_info(self._get_quorum(), now)
+
+    def shards(self, now: float) -> tuple[ShardsInfo, ...]:
+        is_cordoned = self.phase.is_cordoned and not self.phase.is_draining
+        snapshots = self._get_shards()
+        return tuple(shards_info(snapshot, now, is_cordoned=is_cordoned) for snapshot in snapshots)
+
     def _end_step(self) -> None:
         totals = self.traffic_totals()
         sent = totals.sent_messages - self._totals_at_step_start.sent_messages
@@ -246,6 +269,7 @@ class StatusCollector:
         connected, sent, received = (
             zip(*self._history, strict=True) if self._history else ((), (), ())
         )
+        crashing_tasks = [streak.describe() for streak in self.crashing_tasks(now)]
         summary = headline(
             peers.values(),
             barnacles,
@@ -253,9 +277,14 @@ class StatusCollector:
             left=left,
             left_out=left_out,
             stuck_calls=[call.describe() for call in self._running if call.is_stuck],
-            crashing_tasks=[streak.describe() for streak in self.crashing_tasks(now)],
+            crashing_tasks=crashing_tasks,
             is_paused=overview.is_paused,
         )
+        stop = self.stop(now)
+        shards = self.shards(now)
+        if not left:
+            summary = add_ownership(summary, stop, shards, is_cordoned=self.phase.is_cordoned)
+
         # These concern the node itself. They leave the level, and so exit codes, unchanged.
         warnings = (StatusFinding(None, None, text) for text in self._warnings(now))
         return NodeStatus(
@@ -274,6 +303,7 @@ class StatusCollector:
                 loop_late_s=self._loop_lag.maximum(now),
                 **self.traffic_totals()._asdict(),
                 member=self._is_member,
+                cordoned=self.phase.is_cordoned,
             ),
             peers=ReadOnlyDict(peers),
             barnacles=barnacles,
@@ -288,6 +318,9 @@ class StatusCollector:
             events=tuple([*overview.journal.entries][-events:] if events else ()),
             left_out=ReadOnlyDict(left_out),
             singletons=self.get_singletons(),
+            stopped=stop,
+            shards=shards,
+            crashing_tasks=tuple(crashing_tasks[:MAX_REPORTED_TASKS]),
         )
 
     def encoded(self, max_bytes: int) -> bytes:
@@ -297,11 +330,12 @@ class StatusCollector:
             status = self.status(events=max_peers, max_peers=max_peers).as_json()
             data = json.dumps(status).encode()
 
-            # Singletons must not crowd out peers or events. Their counts stay complete.
+            # These must not crowd out peers or events. The headline keeps their problems.
             singletons = status.get("singletons", {}).get("listed")
-            while len(data) > max_bytes and singletons:
-                del singletons[len(singletons) // 2 :]
-                data = json.dumps(status).encode()
+            for items in (singletons, status["crashing_tasks"], status["shards"]):
+                while len(data) > max_bytes and items:
+                    del items[len(items) // 2 :]
+                    data = json.dumps(status).encode()
 
             if len(data) <= max_bytes or not max_peers:
                 return data

@@ -1,6 +1,6 @@
 // The table of remote functions. The server has formatted the numbers.
 
-import {$, html, icon, needsRedraw, plural, setText} from "./nodes.js";
+import {$, drawList, html, icon, plural, setText} from "./nodes.js";
 
 const MAX_ROWS = 50; // The filter finds the others.
 const MIN_ROWS_FOR_FILTER = 10;
@@ -9,36 +9,29 @@ const COLUMNS = ["Workers", "Slots in use", "Waiting", "Calls/s", "Median", "95t
 // The column that shows each kind of problem.
 const PROBLEM_COLUMNS = {
   deadlock: "Slots in use", batch: "Gave up", queue: "Waiting", stuck: "Slots in use", errors: "Errors", timeouts: "Gave up",
+  lost: "Workers", silent: "Workers",
 };
 const PROBLEM_LABELS = {
   deadlock: "deadlock", batch: "slow batches", queue: "long wait", stuck: "stuck call", errors: "failing calls",
-  timeouts: "timeouts", signatures: "signatures differ",
+  timeouts: "timeouts", signatures: "signatures differ", lost: "no worker", silent: "no response",
 };
 
 $("function-columns").append(...COLUMNS.map((title) => html("th", "num", title)));
 
-function createRow() {
-  const cells = COLUMNS.map((title) => {
-    const cell = html("td", "num");
+function createRow({name, signature, workers, cells, problems}) {
+  const marks = problems.map((kind) => html("span", "mark bad", icon("away"), PROBLEM_LABELS[kind] ?? kind));
+  const label = html("span", "name", html("b", "", name), html("span", "muted", signature));
+
+  const numbers = COLUMNS.map((title, i) => {
+    const cell = html("td", "num", cells[i]);
     cell.dataset.title = title; // A narrow screen shows it in the cell.
+    const isBad = problems.some((kind) => PROBLEM_COLUMNS[kind] === title);
+    cell.classList.toggle("bad", isBad);
+    cell.classList.toggle("muted", !isBad && ["0", "-"].includes(cells[i]));
     return cell;
   });
-  return html("tr", "", html("td", "function"), ...cells);
-}
-
-function drawRow(row, {name, signature, workers, cells, problems}) {
-  const [first, ...numbers] = row.children;
-  if (needsRedraw(first, JSON.stringify([name, signature, problems]))) {
-    const marks = problems.map((kind) => html("span", "mark bad", icon("away"), PROBLEM_LABELS[kind] ?? kind));
-    first.replaceChildren(html("span", "name", html("b", "", name), html("span", "muted", signature)), ...marks);
-  }
-
-  numbers.forEach((cell, i) => {
-    setText(cell, cells[i]);
-    cell.classList.toggle("bad", problems.some((kind) => PROBLEM_COLUMNS[kind] === COLUMNS[i]));
-    cell.classList.toggle("muted", ["0", "-"].includes(cells[i]));
-  });
   numbers[0].title = workers.join("\n");
+  return html("tr", "", html("td", "function", label, html("span", "", ...marks)), ...numbers);
 }
 
 /** Draw the table, or hide it if the cluster has no functions. */
@@ -50,12 +43,7 @@ export function drawFunctions({functions}) {
   $("function-filter").hidden = !filter && functions.rows.length < MIN_ROWS_FOR_FILTER;
   const matching = functions.rows.filter(({name}) => name.toLowerCase().includes(filter));
   const visible = matching.slice(0, MAX_ROWS);
-
-  // Rows are updated in place, which preserves the user's text selection.
-  const body = $("function-rows");
-  while (body.children.length > visible.length) body.lastChild.remove();
-  while (body.children.length < visible.length) body.append(createRow());
-  visible.forEach((row, i) => drawRow(body.children[i], row));
+  drawList($("function-rows"), visible.map((row) => [row.name, createRow(row)]));
 
   const notes = [...functions.notes];
   if (!matching.length) notes.unshift("No function matches the filter.");

@@ -33,6 +33,12 @@ export const formatUtc = (ms) => `${new Date(ms).toISOString().slice(0, 19).repl
 /** Format a time in the past, with its date if it was at least 12 hours ago. */
 export const formatPastTime = (ms, now) => (now - ms < SHOW_DATE_AFTER_MS ? formatTime(ms) : formatDateAndTime(ms));
 
+/** Convert times such as "03:25:02 UTC" in a message to the browser's zone. They are on the day of `ms`. */
+export function toLocalTimes(text, ms) {
+  const localTime = (_match, hours, minutes, seconds) => formatTime(new Date(ms).setUTCHours(hours, minutes, seconds));
+  return text.replace(/\b(\d\d):(\d\d):(\d\d) UTC\b/g, localTime);
+}
+
 const numberFormat = new Intl.NumberFormat("en");
 
 /** Format a number. An unknown value becomes the empty string. */
@@ -91,6 +97,48 @@ export function needsRedraw(element, key) {
   if (element.dataset.key === String(key)) return false;
   element.dataset.key = key;
   return true;
+}
+
+/** Make `node` equal to `wanted`, but replace only the parts that differ. Return the node that is in the page. */
+function patch(node, wanted) {
+  if (node.isEqualNode(wanted)) return node;
+  if (!node.cloneNode().isEqualNode(wanted.cloneNode()) || node.childNodes.length !== wanted.childNodes.length) {
+    node.replaceWith(wanted);
+    return wanted;
+  }
+  const wantedChildren = [...wanted.childNodes];
+  [...node.childNodes].forEach((child, i) => patch(child, wantedChildren[i]));
+  return node;
+}
+
+/** Fill a list from pairs of a key and an item. What has not changed stays, and so does the user's selection in it. */
+export function drawList(list, items) {
+  const existing = new Map([...list.children].map((item) => [item.dataset.item, item]));
+  const children = items.map(([key, wanted]) => {
+    wanted.dataset.item = key;
+    const item = existing.get(String(key));
+    existing.delete(String(key));
+    return item ? patch(item, wanted) : wanted;
+  });
+  const selected = children.find((child) => getSelection().containsNode(child, true));
+  arrangeChildren(list, children, selected);
+}
+
+/** Make `children` the children of `parent`. `fixed` is never moved, because that would remove its focus or selection. */
+function arrangeChildren(parent, children, fixed) {
+  const kept = new Set(children);
+  for (const child of [...parent.children]) {
+    if (!kept.has(child)) child.remove();
+  }
+
+  children.forEach((child, i) => {
+    if (parent.children[i] === child) return;
+    if (child === fixed) {
+      while (parent.children[i] !== child) parent.append(parent.children[i]);
+    } else {
+      parent.insertBefore(child, parent.children[i] ?? null);
+    }
+  });
 }
 
 /** Create the element for a node name, with the base name in bold. */
@@ -295,6 +343,16 @@ function drawTotalRow(snapshot) {
   return totalRow.tr;
 }
 
+const ownRow = new Row();
+ownRow.condition.append("self");
+ownRow.showReason("the node that this page shows");
+
+function drawOwnRow({name, up_s: uptime}) {
+  if (needsRedraw(ownRow.node, name)) ownRow.node.replaceChildren(nodeName(name));
+  setText(ownRow.duration, formatDuration(uptime));
+  return ownRow.tr;
+}
+
 function createGroupRow(key, redraw) {
   const row = new Row("group");
   row.button = html("button");
@@ -339,21 +397,7 @@ function arrangeRows(body, rows) {
     rows.splice(rows.indexOf(pinned), 1);
     rows.splice(Math.min(position, rows.length), 0, pinned);
   }
-
-  const kept = new Set(rows);
-  for (const row of [...body.children]) {
-    if (!kept.has(row)) row.remove();
-  }
-
-  rows.forEach((row, i) => {
-    if (body.children[i] === row) return;
-    if (row === pinned) {
-      // Moving the row would remove its focus, so move the rows before it to the end.
-      while (body.children[i] !== row) body.append(body.children[i]);
-    } else {
-      body.insertBefore(row, body.children[i] ?? null);
-    }
-  });
+  arrangeChildren(body, rows, pinned);
 }
 
 function drawTimeAxis({now, node}) {
@@ -379,6 +423,7 @@ export function drawNodes(snapshot) {
   const isGrouped = !filter && matching.length - departed.length > groupingThreshold();
 
   const rows = filter ? [] : [drawTotalRow(snapshot)];
+  if (filter && snapshot.node.name.toLowerCase().includes(filter)) rows.push(drawOwnRow(snapshot.node));
   for (const condition of CONDITIONS) {
     if (DEPARTED.has(condition)) continue;
     const peers = matching.filter(([, peer]) => peer.condition === condition);

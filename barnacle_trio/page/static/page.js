@@ -2,16 +2,20 @@
 //
 // Text from peers is untrusted. It only ever goes into text nodes.
 
+import {drawActions, ownMessage} from "./actions.js";
 import {drawFunctions} from "./functions.js";
 import {
-  $, CONDITIONS, CONNECTED, MISSING, countPeers, drawNodes, formatDuration, formatNumber, formatPastTime, formatTime,
-  formatTimeWithZone, formatUtc, html, icon, needsRedraw, nodeName, plural, setText, toPastTense,
+  $, CONDITIONS, CONNECTED, MISSING, countPeers, drawList, drawNodes, formatDuration, formatNumber, formatPastTime,
+  formatTime, formatTimeWithZone, formatUtc, html, icon, needsRedraw, nodeName, plural, setText, toLocalTimes, toPastTense,
 } from "./nodes.js";
 
 const LEVEL_ICONS = {stopped: "left", cut_off: "away", mending: "away", alone: "left", whole: "up"};
 const SINGLETON_ICONS = new Map([["waiting", "away"], ["running", "up"], ["standby", "left"]]);
+const SHARDS_ICONS = {settled: "up", moving: "unlisted", failing: "away"};
+const UNHEALTHY_LEVELS = ["cut_off", "needs_you", "mending"];
 const JOB_LABELS = {failed: "failed or cancelled"};
-const MAX_FINDINGS = 5; // The table shows the remaining peers.
+const MAX_PEER_FINDINGS = 5; // The table shows the remaining peers.
+const MAX_TASK_FINDINGS = 5; // The server's limit. With more tasks, the sidebar lists all.
 const INITIAL_EVENT_COUNT = 8;
 
 const POLL_INTERVAL_MS = 1000;
@@ -28,6 +32,7 @@ function isStale() {
 }
 
 async function fetchSnapshot() {
+  const requestedAt = performance.now();
   try {
     const response = await fetch("picture.json", {signal: AbortSignal.timeout(RESPONSE_TIMEOUT_MS)});
     if (response.status === 401) {
@@ -35,7 +40,7 @@ async function fetchSnapshot() {
       return;
     }
     if (!response.ok) {
-      fetchError = (await response.text()).trim();
+      fetchError = await ownMessage(response);
       return;
     }
 
@@ -44,7 +49,7 @@ async function fetchSnapshot() {
       location.reload(); // The server was upgraded.
       return;
     }
-    snapshot = {...data, now: Date.parse(data.at), peers: new Map(Object.entries(data.peers))};
+    snapshot = {...data, requestedAt, now: Date.parse(data.at), peers: new Map(Object.entries(data.peers))};
     receivedAt = performance.now();
     fetchError = null;
   } catch {
@@ -59,8 +64,10 @@ function pageTitle() {
   if (isStale()) return `? · ${name}`;
   if (!snapshot) return name;
   const failing = snapshot.functions?.rows.filter(({problems}) => problems.length) ?? [];
-  const count = countPeers(snapshot, MISSING) + failing.length;
-  return count ? `▲ ${count} · ${name}` : name;
+  const count = countPeers(snapshot, MISSING) + failing.length + snapshot.crashing_tasks.length;
+  if (count) return `▲ ${count} · ${name}`;
+  if (UNHEALTHY_LEVELS.includes(snapshot.headline.level)) return `▲ · ${name}`;
+  return snapshot.node.cordoned ? `cordoned · ${name}` : name;
 }
 
 function drawStaleBanner(stale) {
@@ -71,13 +78,15 @@ function drawStaleBanner(stale) {
   // Build the banner only once, or screen readers would announce all of it every second.
   const age = snapshot ? ` This page shows the state at ${formatTime(snapshot.now)}.` : "";
   if (needsRedraw(banner, age)) {
-    banner.replaceChildren(html("b"), html("span", "", `${age} Retrying every second.`));
+    banner.replaceChildren(html("b"), html("span"), html("span", "", `${age} Retrying every second.`));
     const [peerName] = [...snapshot?.peers ?? []].find(([, peer]) => CONNECTED.has(peer.condition)) ?? [];
     if (peerName) banner.append(" If the process has exited, ask a peer: ", html("code", "", `barnacle status ${peerName}`));
   }
 
   const silence = formatDuration((performance.now() - receivedAt) / 1000);
-  setText(banner.children[0], fetchError || `No response from ${snapshot?.node.name ?? "the node"} for ${silence}.`);
+  setText(banner.children[0], `No response from ${snapshot?.node.name ?? "the node"} for ${silence}.`);
+  const cause = fetchError.replace(/^No response from \S+: /, "").replace(/\.$/, "");
+  setText(banner.children[1], cause && ` Cause: ${cause}.`);
 }
 
 function drawPausedBanner() {
@@ -106,7 +115,7 @@ function findingItem(finding) {
   const {peer, text, command} = finding;
   const content = html("div");
   if (peer) content.append(nodeName(peer), " ");
-  content.append(`${text}.`);
+  content.append(`${toLocalTimes(text, snapshot.now)}.`);
 
   const duration = snapshot.peers.get(peer)?.lasts;
   if (duration !== undefined) {
@@ -152,6 +161,25 @@ function noPeersItem(name) {
   return html("li", "", icon("left"), content);
 }
 
+/** Return the findings as pairs of a key and an item. Those about peers come first. */
+function findingItems(headline, node) {
+  const moreItem = (count) => html("li", "muted", html("span"), `and ${count} more: see the table below`);
+
+  const aboutPeers = headline.findings.filter(({peer}) => peer);
+  const items = aboutPeers.slice(0, MAX_PEER_FINDINGS).map((finding) => [finding.peer, findingItem(finding)]);
+  const omitted = headline.more + aboutPeers.length - items.length;
+  if (omitted) items.push(["more peers", moreItem(omitted)]);
+
+  const others = headline.findings.filter(({peer}) => !peer);
+  items.push(...others.map((finding, i) => [`finding ${i}`, findingItem(finding)]));
+
+  const aboutFunctions = headline.function_findings ?? [];
+  items.push(...aboutFunctions.map((finding, i) => [`function ${i}`, functionFindingItem(finding)]));
+  if (headline.more_function_findings) items.push(["more functions", moreItem(headline.more_function_findings)]);
+  if (headline.level === "alone") items.push(["alone", noPeersItem(node.name)]);
+  return items;
+}
+
 function drawSummary(stale) {
   const {headline, node} = snapshot;
   // Screen readers announce the headline whenever it changes.
@@ -160,15 +188,7 @@ function drawSummary(stale) {
   const kind = headlineIcon(headline);
   if (needsRedraw($("level"), kind)) $("level").replaceChildren(icon(kind));
 
-  if (!needsRedraw($("findings"), JSON.stringify(headline))) return;
-  const items = headline.findings.slice(0, MAX_FINDINGS).map(findingItem);
-  const omitted = headline.more + headline.findings.length - items.length;
-  const moreItem = (count) => html("li", "muted", html("span"), `and ${count} more: see the table below`);
-  if (omitted) items.push(moreItem(omitted));
-  items.push(...(headline.function_findings ?? []).map(functionFindingItem));
-  if (headline.more_function_findings) items.push(moreItem(headline.more_function_findings));
-  if (headline.level === "alone") items.push(noPeersItem(node.name));
-  $("findings").replaceChildren(...items);
+  if (needsRedraw($("findings"), JSON.stringify(headline))) drawList($("findings"), findingItems(headline, node));
 }
 
 function drawHeader(stale) {
@@ -184,7 +204,7 @@ function drawHeader(stale) {
   $("live").title = formatUtc(snapshot.now);
 }
 
-// -- The sidebar: singletons, discovery, this process and recent events
+// -- The sidebar: tasks, shards, singletons, discovery, this process and recent events
 
 let showAllEvents = false;
 
@@ -211,12 +231,21 @@ function singletonItem([state, name, text]) {
   return html("li", "", icon(SINGLETON_ICONS.get(state)), content);
 }
 
-function drawSingletons() {
-  const {singletons = []} = snapshot;
-  $("singletons").hidden = !singletons.length;
-  if (needsRedraw($("singleton-rows"), JSON.stringify(singletons))) {
-    $("singleton-rows").replaceChildren(...singletons.map(singletonItem));
-  }
+function shardsItem([name, state, lines, shares]) {
+  const content = html("div", "", html("div", "name", html("b", "", name)), ...lines.map((line) => html("div", "muted", line)));
+  content.append(html("dl", "", ...shares.flatMap(([worker, count]) => [html("dt", "", nodeName(worker)), html("dd", "num", count)])));
+  return html("li", "", icon(SHARDS_ICONS[state]), content);
+}
+
+function crashingTaskItem(text) {
+  return html("li", "", icon("away"), html("div", "", `${text}.`));
+}
+
+/** Draw a section that is a list, or hide it if it has no rows. */
+function drawSection(id, rows, createItem) {
+  $(id).hidden = !rows.length;
+  const list = $(id).querySelector("ul");
+  if (needsRedraw(list, JSON.stringify(rows))) drawList(list, rows.map((row, i) => [i, createItem(row)]));
 }
 
 function describeLastSuccess(discovery) {
@@ -278,7 +307,7 @@ function drawProcess() {
 /** Merge the same event of three or more peers within one second. Return the newest group first. */
 function groupEvents(events) {
   const groups = [];
-  for (const [, at, event, peer, text] of events) {
+  for (const [id, at, event, peer, text] of events) {
     const time = Date.parse(at);
     const isSimilar = (group) => group.peers.length && group.event === event && time - group.time <= 1000;
     const group = peer ? groups.findLast(isSimilar) : undefined;
@@ -286,7 +315,7 @@ function groupEvents(events) {
       group.peers.push(peer);
       group.texts.push(text);
     } else {
-      groups.push({time, event, peers: peer ? [peer] : [], texts: [text]});
+      groups.push({id, time, event, peers: peer ? [peer] : [], texts: [text]});
     }
   }
 
@@ -310,19 +339,19 @@ function eventItem({time, event, peers, texts}) {
     content.append(html("b", "", plural(peers.length, "node")), ` ${event}, within 1 s`);
     content.title = peers.join("\n");
   } else {
-    content.append(text);
+    content.append(toLocalTimes(text, time));
   }
   return html("li", "", timestamp, icon(event, CONDITIONS.includes(event) ? event : "note"), content);
 }
 
 function drawEvents() {
   const lastId = snapshot.events.at(-1)?.[0];
-  if (!needsRedraw($("events"), `${lastId} ${showAllEvents} ${snapshot.events.length}`)) return;
+  if (!needsRedraw($("events"), `${snapshot.node.creation} ${lastId} ${showAllEvents} ${snapshot.events.length}`)) return;
 
   const groups = groupEvents(snapshot.events);
   const visible = showAllEvents ? groups : groups.slice(0, INITIAL_EVENT_COUNT);
-  $("events").replaceChildren(...visible.map(eventItem));
-  if (!groups.length) $("events").append(html("li", "muted", "No events yet."));
+  const items = visible.map((group) => [`${group.id} ${group.peers[0]}`, eventItem(group)]);
+  drawList($("events"), items.length ? items : [["none", html("li", "muted", "No events yet.")]]);
   $("older").hidden = visible.length === groups.length;
 }
 
@@ -335,83 +364,21 @@ function draw() {
   document.title = pageTitle();
   drawHeader(stale);
   drawPausedBanner();
+  $("cordoned").hidden = !snapshot.node.cordoned;
   drawSummary(stale);
-  drawActions();
+  drawActions(snapshot, stale);
   drawFunctions(snapshot);
 
   $("nodes").hidden = !snapshot.peers.size;
   document.querySelector("aside").hidden = false;
   if (snapshot.peers.size) drawNodes(snapshot);
-  drawSingletons();
+  drawSection("crashing", snapshot.crashing_tasks.length > MAX_TASK_FINDINGS ? snapshot.crashing_tasks : [], crashingTaskItem);
+  drawSection("shards", snapshot.shards, shardsItem);
+  drawSection("singletons", snapshot.singletons ?? [], singletonItem);
   drawDiscovery();
   drawProcess();
   drawEvents();
 }
-
-// -- Actions, if the page is served with control=True
-
-const ACTION_BUTTONS = ["refresh", "pause", "resume", "drain"];
-let isActionInFlight = false;
-
-function updateButtons() {
-  for (const id of ACTION_BUTTONS) $(id).disabled = isActionInFlight || isStale();
-}
-
-async function sendAction(action, parameters = {}) {
-  isActionInFlight = true;
-  updateButtons();
-  $("action-result").textContent = action === "look" ? "Refreshing…" : "";
-
-  const {node} = snapshot;
-  const body = JSON.stringify({action, node: node.name, creation: node.creation, clock: snapshot.clock, ...parameters});
-  try {
-    const response = await fetch("actions", {method: "POST", headers: {"Content-Type": "application/json"}, body});
-    $("action-result").textContent = (await response.text()).trim();
-  } catch {
-    $("action-result").textContent = "The node did not respond.";
-  }
-
-  isActionInFlight = false;
-  updateButtons();
-}
-
-function openDialog(dialog) {
-  dialog.returnValue = "";
-  dialog.showModal();
-}
-
-function drawActions() {
-  $("actions").hidden = !snapshot.control;
-  $("read-only").hidden = snapshot.control;
-
-  const isPaused = snapshot.barnacles.some(({state}) => state === "paused");
-  $("pause").hidden = isPaused;
-  $("resume").hidden = !isPaused;
-  updateButtons();
-}
-
-$("refresh").addEventListener("click", () => sendAction("look"));
-$("resume").addEventListener("click", () => sendAction("resume"));
-
-$("pause").addEventListener("click", () => openDialog($("pause-dialog")));
-$("pause-dialog").addEventListener("close", ({target}) => {
-  if (target.returnValue) sendAction("pause", {minutes: Number(target.returnValue)});
-});
-
-$("drain").addEventListener("click", () => {
-  $("drain-title").textContent = `Drain ${snapshot.node.name}?`;
-  $("basename").textContent = snapshot.node.name.split("@")[0];
-  $("typed-name").value = "";
-  $("confirm-drain").disabled = true;
-  openDialog($("drain-dialog"));
-  $("typed-name").focus();
-});
-$("typed-name").addEventListener("input", () => {
-  $("confirm-drain").disabled = $("typed-name").value !== $("basename").textContent;
-});
-$("drain-dialog").addEventListener("close", ({target}) => {
-  if (target.returnValue === "drain") sendAction("drain", {name: $("typed-name").value});
-});
 
 // -- The polling loop
 

@@ -1,0 +1,86 @@
+"""Adds a stop, a cordon and the problems of shards to the headline. This module does no I/O."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from .conditions import ATTENTION_DELAY, format_duration
+from .model import Headline, ShardsInfo, StatusFinding, StopInfo
+
+# Seconds after which a shard that has not arrived is unowned, and a key that holds up its shard is
+# a problem. By default, a hand-over gives 10 s to running calls, and 10 s to the keys' exits.
+MAX_HAND_OVER_SECONDS = 30.0
+MAX_SHARD_FINDINGS = 10
+
+
+class _Problem(NamedTuple):
+    summary: str  # for the headline
+    text: str
+
+
+def add_ownership(
+    headline: Headline, stop: StopInfo | None, shards: Sequence[ShardsInfo], *, is_cordoned: bool
+) -> Headline:
+    """Return the headline with the node's problems as an owner. A cordon is not a problem."""
+    problems = [problem for info in shards for problem in _shard_problems(info)]
+    problems = problems[:MAX_SHARD_FINDINGS]
+    if stop is not None:
+        summary = "locks, singletons and shards are stopped here"
+        problems.insert(0, _Problem(summary, f"{summary}, because {stop.reason}"))
+
+    level = headline.level
+    clauses = list(dict.fromkeys(problem.summary for problem in problems))
+    if not problems or level not in ("whole", "alone"):
+        clauses.insert(0, headline.text)
+    if is_cordoned:
+        clauses.append("this node is cordoned")
+    if problems and level not in ("stopped", "cut_off"):
+        level = "needs_you"
+
+    text = "; ".join(clauses)
+    findings = (StatusFinding(None, None, problem.text) for problem in problems)
+    return replace(
+        headline,
+        level=level,
+        text=text[0].upper() + text[1:],
+        findings=(*findings, *headline.findings),
+    )
+
+
+def _shard_problems(info: ShardsInfo) -> Iterator[_Problem]:
+    if info.unowned:
+        yield _Problem("shards have no owner", f"{info.name}: {_describe_unowned(info)}")
+
+    if info.blockers and (oldest := info.blockers[0]).for_s > MAX_HAND_OVER_SECONDS:
+        text = (
+            f"the key {oldest.key} has held up a hand-over for {format_duration(oldest.for_s)}. "
+            "Its shard moves only when the key's code has ended"
+        )
+        yield _Problem("a key holds up a hand-over", f"{info.name}: {text}")
+
+    if info.crashing:
+        first = info.crashing[0]
+        others = f"; {info.crashing_count} keys keep crashing" if info.crashing_count > 1 else ""
+        text = (
+            f"the key {first.key} has failed {first.failures} times in a row{others}. "
+            f"The last run raised {first.error}: see the log"
+        )
+        yield _Problem("a key keeps crashing", f"{info.name}: {text}")
+
+    if (failed := info.last_failed_exit) is not None and failed.ago_s < ATTENTION_DELAY:
+        text = (
+            f"the exit of the key {failed.key} raised {failed.error} "
+            f"{format_duration(failed.ago_s)} ago: see the log"
+        )
+        yield _Problem("the exit of a key has failed", f"{info.name}: {text}")
+
+
+def _describe_unowned(info: ShardsInfo) -> str:
+    if info.acquiring_s is None:
+        return "no worker is in service, so calls wait. Uncordon a worker, or start one"
+
+    shards = "1 shard" if info.unowned == 1 else f"{info.unowned} shards"
+    return (
+        f"this node has waited {format_duration(info.acquiring_s)} for {shards}. The previous "
+        "owner has not finished its hand-over, or a node does not respond: see the other nodes"
+    )
