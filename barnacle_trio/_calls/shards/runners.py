@@ -21,8 +21,6 @@ from .listing import collect
 if TYPE_CHECKING:
     import asyncio
 
-THREAD_POLL_INTERVAL = 1.0  # seconds
-
 type Around = Callable[[], AbstractContextManager[object]]
 
 
@@ -177,8 +175,9 @@ class KeysRunner:
         self._call = _in_own_thread_unless_async(list_keys, self.name, place, may_abandon=True)
 
     async def run(self) -> list[Any] | Failure:
-        while self._is_in_thread:  # An abandoned call hangs, and more threads would pile up.
-            await trio.sleep(THREAD_POLL_INTERVAL)
+        await trio.lowlevel.checkpoint()
+        if self._is_in_thread:  # An abandoned call hangs, and more threads would pile up.
+            return Failure.capture(TimeoutError("its previous call has not returned yet"))
 
         result = await self._call()
         try:

@@ -67,7 +67,7 @@ class ShardService:
     ) -> AsyncIterator[ShardOwner]:
         """Make this node a worker of the shards for the duration of the block.
 
-        With ``open_keys``, calls wait for the blocks of their keys; `Place` has the other arguments.
+        With ``open_keys``, calls wait for the blocks of their keys. See `Place` for the options.
         The exit cancels these blocks. The last exit also gives up the shards, and waits until all
         tickets have been released.
 
