@@ -99,7 +99,7 @@ class FunctionServer:
         try:
             self._announce_if_draining()
             async with AsyncExitStack() as stack:
-                await self._attach_shards(stack, states, prepared, loop)
+                await self._attach_shards(stack, states, prepared, loop, around)
                 nursery = await stack.enter_async_context(open_background("serve"))
                 ended = [trio.Event() for _ in prepared]
                 for served, event in zip(prepared, ended, strict=True):
@@ -119,11 +119,12 @@ class FunctionServer:
         states: list[OpenKeys[Any, Any]],
         prepared: list[Served],
         loop: asyncio.AbstractEventLoop | None,
+        around: Around | None,
     ) -> None:
         """Make the node a worker of all shards that it is to serve, until ``stack`` is left."""
         # The states come first and go last, so that no call runs without the state of its key.
         for state in states:
-            attachment = self._host.shards.attach(state.shards, state, loop=loop)
+            attachment = self._host.shards.attach(state.shards, state, loop=loop, around=around)
             await stack.enter_async_context(attachment)
         for served in prepared:
             if (shards := served.definition.shards or served.definition.covers) is not None:
