@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from barnacle_trio._calls.shards import keys, owner, placement, view
+from barnacle_trio._calls.shards import covering, keys, owner, placement, view
 
 
 @contextmanager
@@ -15,6 +15,7 @@ def few_shards(count=16):
 
     with (
         patch.object(keys, "SHARD_COUNT", count),
+        patch.object(covering, "SHARD_COUNT", count),
         patch.object(owner, "SHARD_COUNT", count),
         patch.object(view, "place", place),
     ):

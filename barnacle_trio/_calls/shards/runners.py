@@ -212,9 +212,8 @@ def _in_own_thread_unless_async(
         has_ended = trio.Event()
         follow_real_time(has_ended.is_set)
         try:
-            result = await trio.to_thread.run_sync(
-                function,
-                *args,
+            [result] = await trio.to_thread.run_sync(
+                lambda: [function(*args)],  # Trio refuses a bare coroutine as a result.
                 thread_name=name,
                 abandon_on_cancel=may_abandon,
                 limiter=trio.CapacityLimiter(1),
