@@ -8,8 +8,8 @@ import sys
 import trio
 
 from barnacle_trio import open_node
+from barnacle_trio._beam.owners.lock_owner import LockOwner
 from barnacle_trio._beam.owners.lock_protocol import GLOBAL
-from barnacle_trio._beam.owners.locks import LockOwner
 from tests.support.beam import COOKIE
 
 

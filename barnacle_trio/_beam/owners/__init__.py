@@ -3,8 +3,9 @@
 Start with `cluster.py`, which wires the parts of one node together, from a `context.py`.
 
 =============  ====================================================================================
-locks          `locks.py` acquires and grants them, by the algorithm in `lock_protocol.py`;
-               `lock_slots.py` limits how many a node requests
+locks          `locks.py` holds them for local tasks; each has a `lock_owner.py`, which requests it
+               by the algorithm in `lock_protocol.py`; `lock_server.py` grants them
+many locks     `lock_batches.py` combines their messages, and `lock_slots.py` limits their number
 names          `names.py` has the interface, and serves guests; `member_names.py` serves members,
                from the table in `name_table.py`
 members        `member.py` runs the merges that `merging.py` decides, with `messages.py`;
@@ -13,7 +14,7 @@ singletons     `singletons.py` runs them, and lets a standby take over; `candida
                `singleton_crashes.py` report on them
 the quorum     `quorum.py` decides whether the node may own anything; `quorum_keeper.py` feeds it,
                and `peer_search.py` finds out whether lost peers have exited
-after a pause  `missing_peers.py` makes the node wait for its peers before it owns anything
+leaving        `exclusive_work.py` stops all owners before their node leaves
 on asyncio     `asyncio_cleanup.py` cancels an owner without interrupting its cleanup
 =============  ====================================================================================
 

@@ -16,6 +16,7 @@ from itertools import chain, islice
 from typing import Any
 
 from barnacle_trio._base.formatting import one_line, safe_repr
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._status.conditions import error_text
 from barnacle_trio._status.model import (
@@ -27,8 +28,8 @@ from barnacle_trio._status.model import (
     SingletonStatus,
 )
 from barnacle_trio.etf import Atom, Pid
+from .exclusive_work import ExclusiveWork
 from .lock_protocol import Key, term_key
-from .locks import ExclusiveWork
 from .names import GlobalNames
 
 # The characters of an error's message that the status shows.
@@ -36,6 +37,7 @@ MAX_ERROR_LENGTH = 300
 
 JOINING_REASON = "this node is still joining the cluster"
 REGISTERING_REASON = "it is trying to get its name"
+LOCK_REASON = "some node has not granted its lock: the last owner may still be stopping"
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +72,10 @@ class Candidate:
         self.forget_attempt()
         self.error = f"it cannot get its name: {error_text(error, MAX_ERROR_LENGTH)}"
 
+    def record_lock_refusal(self) -> None:
+        self.forget_attempt()
+        self.error = LOCK_REASON
+
     def record_refusal(self, holder: Pid | None) -> None:
         self.forget_attempt()
         self.holder = holder
@@ -102,11 +108,13 @@ class Candidates:
         names: GlobalNames,
         joining: Joining,
         work: ExclusiveWork,
+        phase: Phase,
         quorum_problem: Callable[[int], str | None],
     ) -> None:
         self._names = names
         self._joining = joining
         self._work = work
+        self._phase = phase
         self._quorum_problem = quorum_problem
         self._candidates: dict[Candidate, None] = {}  # in the order of their calls
 
@@ -147,6 +155,8 @@ class Candidates:
         # An elected gen_server serves nothing while another process has its name.
         if candidate.is_running and not candidate.is_refused:
             return "running"
+        if self._phase.is_cordoned:  # That is deliberate, so it needs no attention.
+            return "standby"
         if quorum_problem is None and (candidate.is_refused or self._owner(candidate) is not None):
             return "standby"
         return "waiting"

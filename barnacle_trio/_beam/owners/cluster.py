@@ -16,12 +16,13 @@ from barnacle_trio._beam.protocol.control import reply_to
 from barnacle_trio._core.transport import PeerDown
 from barnacle_trio.etf import Atom, Pid
 from . import messages
+from .context import NodeContext
+from .exclusive_work import ExclusiveWork
 from .lock_protocol import GLOBAL_NAME_SERVER
-from .locks import ExclusiveWork, Locks, LockServer, NodeContext
-from .missing_peers import MissingPeers
+from .lock_server import LockServer
+from .locks import Locks
 from .name_table import ConflictResolver
 from .names import GlobalNames, GuestNames
-from .quorum_keeper import QuorumKeeper
 from .singletons import Singletons
 
 if TYPE_CHECKING:
@@ -44,16 +45,16 @@ class ClusterServices:
     def __init__(self, context: NodeContext, node_services: NodeServices) -> None:
         self._pid = node_services.pid
         self._reply = node_services.reply
-        self.quorum: QuorumKeeper = context.quorum
-        context = context._replace(missing_peers=MissingPeers())
-        self._missing_peers = context.missing_peers
+        self._listens = context.listens
+        self.quorum = context.quorum
         self._sent_in_sync: set[NodeName] = set()
 
         resolver = ConflictResolver(context.processes, context.call)
         # The functions that peers may call on this node.
         self.functions: Functions = {("global", "resolve_it"): resolver.resolve}
 
-        self._lock_server = LockServer(context.processes)
+        self._lock_server = LockServer(context)
+        self.quorum.exit_callbacks.add(self._lock_server.peer_exited)
         self.work = ExclusiveWork(context.processes.phase)
         self.locks = Locks(context, self._lock_server, self.work)
         context.processes.serve(GLOBAL_NAME_SERVER, self._receive, handles_calls=True)
@@ -87,7 +88,7 @@ class ClusterServices:
 
         # The connected nodes that share their names with this node. Always empty on a guest.
         self.members = members.view
-        self.singletons = Singletons(self.names, context, self.work)
+        self.singletons = Singletons(self.names, context, self.work, self.locks)
 
     def may_own(self) -> bool:
         """Return whether a new node may have to ask this one who owns a lock or a global name.
@@ -98,19 +99,19 @@ class ClusterServices:
 
     def check(self, frozen_for: float = 0.0) -> None:
         """Apply the time limits. ``frozen_for`` is how long this process has just been silent."""
-        self.quorum.check()
+        quorum = self.quorum
+        if frozen_for > quorum.failure_timeout and self._listens and quorum.has_rivals:
+            self.locks.record_freeze(frozen_for)
+        quorum.check()
+        self._lock_server.check()
 
     def peer_up(self, connection: Connection) -> None:
-        # Any other peer is not asked, so it needs some more time to claim its locks here.
-        if self.locks.must_agree(connection):
-            self._missing_peers.record_return(connection.peer.name)
+        self._lock_server.peer_up(connection)
         self.locks.peer_up(connection)
         self._peer_listener.peer_up(connection)
 
-    def peer_gone(self, change: PeerDown, *, was_paused: bool = False) -> None:
-        """Handle a disconnect. ``was_paused`` says whether this process has just been paused."""
-        if was_paused and change.reason in ("lost", "silent"):
-            self._missing_peers.expect(change.node)
+    def peer_gone(self, change: PeerDown) -> None:
+        self._lock_server.peer_gone(change.node)
         self.locks.peer_gone(change.node)
         self._sent_in_sync.discard(change.node)
         self._peer_listener.peer_gone(change)
@@ -136,6 +137,8 @@ class ClusterServices:
         match request:
             case (Atom("set_lock" | "del_lock"), *_):
                 return self._lock_server.handle_call(peer, caller, request)
+            case (Atom("locks"), items):
+                return self._lock_server.handle_batch(peer, caller, items)
 
         if self._member is None:
             return Atom("ok")

@@ -70,6 +70,11 @@ class LockTable:
     def is_free(self, resource: Key) -> bool:
         return resource not in self._locks
 
+    def owner_node(self, resource: Key) -> Atom | None:
+        """Return the node of a process to which a lock is granted, or None if it is free."""
+        lock = self._locks.get(resource)
+        return None if lock is None else next(iter(lock.owners)).node
+
     def owns(self, resource: Key, owner: Pid) -> bool:
         return resource in self._resources_by_owner.get(owner, ())
 

@@ -17,8 +17,10 @@ from barnacle_trio._beam.protocol import control
 from barnacle_trio._core.transport import PeerDown
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from . import messages
+from .context import NodeContext
+from .lock_owner import LockOwner
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, term_key
-from .locks import LockOwner, LockServer, NodeContext
+from .lock_server import NAMES_LOCK, LockServer
 from .merging import MergeCoordinator
 from .name_table import ConflictResolver, NameTable, NameUpdater, name_key
 from .names import YES
@@ -28,7 +30,6 @@ logger = logging.getLogger("barnacle_trio.node")
 
 NO = Atom("no")
 OK = Atom("ok")
-NAMES_LOCK = term_key(GLOBAL)
 
 # Seconds for which a name change waits for introduced members that are still being dialled.
 ABSENT_MEMBER_TIMEOUT = 10.0
@@ -46,7 +47,7 @@ class GlobalMember:
         self.peers = context.peers
         self.call = context.call
         self.nursery = context.nursery
-        self.missing_peers = context.missing_peers
+        self.quorum = context.quorum
         self.lock_server = lock_server
         self.node = self.processes.identifiers.node
         self.local_name = NodeName(self.node.name)

@@ -17,8 +17,9 @@ from barnacle_trio._beam.processes.mailbox import Process
 from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio.etf import Atom, EncodeError, Pid, decode, encode
 from . import messages
+from .exclusive_work import NODE_CLOSED
+from .lock_owner import REPLY_TIMEOUT, LockOwner
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, Key
-from .locks import NODE_CLOSED, REPLY_TIMEOUT, LockOwner
 from .member import NO, OK, GlobalMember
 from .merging import SETTLE_TIME
 from .messages import NameEntry
@@ -168,10 +169,10 @@ class MemberNames(GlobalNames):
         member = self._member
         while True:
             # A member that is about to reconnect, or has not merged yet, may have the name.
-            await member.missing_peers.wait()
+            await member.quorum.wait_until(lambda: not member.quorum.awaits_peers)
             await self._wait_for_merges()
             nodes = await owner.acquire(lambda: frozenset(member.known), "the lock on global names")
-            may_lack_names = member.merges.may_lack_names() or member.missing_peers
+            may_lack_names = member.merges.may_lack_names() or member.quorum.awaits_peers
             if nodes is not None and member.known <= nodes and not may_lack_names:
                 return nodes
             owner.release()

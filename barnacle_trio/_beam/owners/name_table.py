@@ -19,8 +19,8 @@ from barnacle_trio.etf import Atom, EncodeError, Export, Pid, Reference
 from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._encode import canonical, encode_list_of
 from barnacle_trio.etf._terms import Encoded
+from .context import RemoteCall
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, Key, encoded_key
-from .locks import RemoteCall
 from .messages import (
     BATCH_SIZE,
     RANDOM_EXIT,

@@ -25,8 +25,8 @@ from barnacle_trio._beam.protocol.frames import Flag
 from barnacle_trio._core.loop.joining import BRIEF_TIMEOUT, Joining
 from barnacle_trio._core.transport import PeerDown
 from barnacle_trio.etf import Atom, Pid, Reference, decode, encode
+from .context import NodeContext
 from .lock_protocol import GLOBAL, GLOBAL_NAME_SERVER, Key, term_key
-from .locks import NodeContext
 from .messages import read_nodes
 
 logger = logging.getLogger("barnacle_trio.messages")

@@ -23,7 +23,7 @@ from barnacle_trio._base.errors import PeerUnreachable
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.rates import backoff
 from barnacle_trio.etf import Atom
-from .locks import NodeContext
+from .context import NodeContext
 from .merging import MergeCoordinator
 from .messages import LostConnection, RemoveConnection
 

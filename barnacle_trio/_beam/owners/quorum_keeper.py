@@ -44,9 +44,7 @@ class Stop(NamedTuple):
         names = ", ".join(one_line(name, 100) for name in self.missing[:MAX_NAMED_PEERS])
         if len(self.missing) > MAX_NAMED_PEERS:
             names += f" and {len(self.missing) - MAX_NAMED_PEERS} more"
-        return (
-            f"this node reaches only {self.connected} of {self.counted} nodes, and misses {names}"
-        )
+        return f"only {self.connected} of {self.counted} nodes can be reached (missing: {names})"
 
     @property
     def remedy(self) -> str:
@@ -89,7 +87,8 @@ class QuorumKeeper:
 
         # These are called when `is_stopped` or `may_take` has changed, or a lost peer has gone.
         self.change_callbacks: set[Callable[[], None]] = set()
-        # These are called with the name of a lost peer that has turned out to have exited.
+        # These are called with the name of a peer that has exited, or of a client that has closed
+        # its connection.
         self.exit_callbacks: set[Callable[[NodeName], None]] = set()
         self.may_take = True  # Whether this node may become an owner now.
         self.may_keep = True  # Whether it may remain one.
@@ -167,6 +166,8 @@ class QuorumKeeper:
 
     async def wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition on this object. If it holds already, this is not a checkpoint."""
+        if not condition():
+            self._update()
         while not condition():
             with trio.move_on_at(self._quorum.next_deadline) as scope:
                 await self._waiters.park()
@@ -177,6 +178,8 @@ class QuorumKeeper:
 
     def check(self) -> None:
         """Apply the time limits, and look for the peers that this node needs. Call it regularly."""
+        if self.may_take and not self._quorum.missing:
+            return
         self._update()
         if self._lacks_peers():
             for name in self._quorum.missing:
@@ -221,10 +224,16 @@ class QuorumKeeper:
             if connection.reason == "lost" and not self._phase.is_closed:
                 self._search.start(name, FIRST_DELAYS)
 
-        # A process that resumes finds that healthy peers have disconnected it. Their locks and
-        # names look free until they are back.
         if not (has_exited or is_deliberate) and self._manager.was_paused(now):
+            # A process that resumes finds that healthy peers have disconnected it. Their locks and
+            # names look free until they are back.
             self._quorum.wait_for(name, now)
+        elif has_exited or (connection.reason != "silent" and not is_followed):
+            self._report_exit(name)
+
+    def _report_exit(self, name: NodeName) -> None:
+        for callback in tuple(self.exit_callbacks):
+            callback(name)
 
     def _record_failed_dial(self, name: NodeName, error: Exception) -> None:
         if name not in self._quorum.lost:
@@ -238,8 +247,7 @@ class QuorumKeeper:
         if proves_exit(error) or is_stranger:
             self._quorum.record_exit(name)
             self._search.stop(name)
-            for callback in tuple(self.exit_callbacks):
-                callback(name)
+            self._report_exit(name)
             self._update(has_changed=True)
         else:
             self._quorum.record_failed_dial(name)
@@ -275,7 +283,7 @@ class QuorumKeeper:
         self.may_keep = self._quorum.may_keep
         self.may_take = self._quorum.may_take and not self._awaits_discovery
 
-        if self.may_keep and (self._joining.is_active or not self._awaits_discovery):
+        if self.may_keep and not (self._awaits_discovery and self._joining.has_ended):
             self._stopped_at = None
         elif self._stopped_at is None:
             self._stopped_at = now

@@ -1,11 +1,17 @@
-"""Runs a job or a gen_server on one node of the cluster at a time, under a global name."""
+"""Runs a job or a gen_server on one node of the cluster at a time, under a global name.
+
+A singleton holds a lock beside its name, because only the lock follows the rule for partitions. The
+lock comes first, so that no standby registers the name while the owner is briefly disconnected. The
+name alone excludes BEAM nodes and nodes of version 2.
+"""
 
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from enum import Enum, auto
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -29,8 +35,10 @@ from barnacle_trio._beam.processes.links import NOCONNECTION
 from barnacle_trio._beam.processes.mailbox import Process
 from barnacle_trio.etf import Atom
 from .candidates import Candidate, Candidates, create_candidate, singleton_label
+from .context import NodeContext
+from .exclusive_work import NODE_CLOSED, ExclusiveWork
 from .lock_protocol import retry_delay
-from .locks import NODE_CLOSED, ExclusiveWork, NodeContext
+from .locks import Claim, Locks
 from .names import GlobalNames
 from .singleton_crashes import SingletonCrashes
 
@@ -50,19 +58,46 @@ WARNING_INTERVAL = 60.0
 START_LOG_INTERVAL = 600.0
 # Seconds between attempts to register a server's name while its previous process still has it.
 SERVER_NAME_RETRY_DELAY = 0.1
+# A node that is refused the lock this often stands by, even if no other node has the name yet.
+REFUSALS_BEFORE_STANDBY = 7
+# After losing an owner, the first attempt waits only this fraction of `loss_detection_delay`.
+FIRST_DELAY_FRACTION = 0.25
+
+# The lock of a singleton is a tuple of this tag and its name.
+SINGLETON = Atom("barnacle_singleton")
+
+CORDONED = "this node is cordoned"
+
+
+class _Outcome(Enum):
+    """Why an attempt to run a job has ended without its result."""
+
+    LOCK_TAKEN = auto()
+    NAME_TAKEN = auto()
+    INTERRUPTED = auto()
+
+
+class _Finished[Result](NamedTuple):
+    result: Result
 
 
 class Singletons:
-    """Runs jobs under global names. The node that registers the name runs the job."""
+    """Runs jobs under global names. The node that gets the lock and the name runs the job."""
 
-    def __init__(self, names: GlobalNames, context: NodeContext, work: ExclusiveWork) -> None:
+    def __init__(
+        self, names: GlobalNames, context: NodeContext, work: ExclusiveWork, locks: Locks
+    ) -> None:
         self._names = names
         self._work = work
+        self._locks = locks
+        self._quorum = context.quorum
+        self._phase = context.processes.phase
+        self._calls = context.processes.work
         self._joining = context.joining
         self._messaging = context.messaging
         self._nursery = context.nursery
         self._start_log = LogLimiter(START_LOG_INTERVAL)
-        self.candidates = Candidates(names, context.joining, work, self._quorum_problem)
+        self.candidates = Candidates(names, context.joining, work, self._phase, self._obstacle)
         self.crashes = SingletonCrashes()
 
     async def run[Result](
@@ -85,7 +120,11 @@ class Singletons:
         self._work.was_used = True  # A standby can take over while its node drains.
         candidate = candidate or create_candidate(name, at_least)
         try:
-            with self._names.expect(name), self.candidates.include(candidate):
+            with (
+                self._names.expect(name),
+                self.candidates.include(candidate),
+                self._quorum.needed(),
+            ):
                 return await self._compete(name, job, at_least, on_standby, candidate)
         except trio.ClosedResourceError:
             if not self._work.stopped:
@@ -108,47 +147,65 @@ class Singletons:
         failures = 0
         while True:
             await self._joining.wait()
-            if self._quorum_problem(at_least):
+            if self._obstacle(at_least):
                 candidate.forget_attempt()
                 on_standby()
-            await self._wait_for_quorum(name, at_least, log)
+            await self._wait_until_eligible(name, at_least, log)
 
-            # After a random delay, most standby nodes find that another node has already registered
-            # the name, and so do not need to take the names lock.
+            # After a random delay, most standby nodes find that another node has already taken the
+            # lock, and so do not need to request it.
             await trio.sleep(REGISTER_JITTER * random.random())
             await self._joining.wait()  # A sibling task may have started the barnacle meanwhile.
 
-            with self._messaging.open_inbox(None, max_length=0) as inbox:
-                candidate.pid = inbox.pid
-                try:
-                    with self._names.expect(name):  # Its end releases the waiting lookups.
-                        is_ours = await self._names.register(name, inbox.pid)
-                except (ConnectError, ProcessDown, RemoteError) as error:
+            outcome = await self._try_to_run(name, job, at_least, candidate)
+            match outcome:
+                case _Finished(result):
+                    return result
+                case Exception() as error:
                     log.warning("the singleton %s cannot get its name: %s", safe_repr(name), error)
                     candidate.record_error(error)
                     on_standby()
                     await trio.sleep(NAME_CHECK_INTERVAL * random.random())
-                    continue
-                if inbox.ended:
-                    continue  # The process has already lost a name conflict.
-
-                if is_ours:
-                    if await self._has_rival(name, inbox) or inbox.ended:
-                        continue  # The end of the process frees the name that it has got.
+                case _Outcome.INTERRUPTED:
                     failures = 0
-                    results = await self._run_job(name, job, at_least, inbox, candidate)
-                    if results:
-                        return results[0]
-                    continue
+                case _Outcome.LOCK_TAKEN | _Outcome.NAME_TAKEN:
+                    is_name_taken = outcome is _Outcome.NAME_TAKEN
+                    if is_name_taken or failures >= REFUSALS_BEFORE_STANDBY:
+                        on_standby()
+                    if await self._stand_by(name, candidate, on_standby, is_refused=is_name_taken):
+                        failures = 0
+                    else:
+                        # The winner has not registered the name yet, or some nodes do not know yet
+                        # that the previous owner is gone.
+                        failures += 1
+                        await trio.sleep(retry_delay(failures, random.random()))
 
+    async def _try_to_run[Result](
+        self, name: Any, job: Callable[[], Awaitable[Result]], at_least: int, candidate: Candidate
+    ) -> _Finished[Result] | _Outcome | Exception:
+        """Run the job if this node gets the lock and the name. Return any error of these steps."""
+        async with AsyncExitStack() as stack:
+            try:
+                with self._names.expect(name):  # Its end releases the waiting lookups.
+                    claim = await stack.enter_async_context(self._locks.try_hold((SINGLETON, name)))
+                    if not claim.is_held:
+                        return _Outcome.LOCK_TAKEN
+
+                    stack.enter_context(self._phase.owning_work())
+                    # The end of this process frees the name, before the lock is released.
+                    inbox = stack.enter_context(self._messaging.open_inbox(None, max_length=0))
+                    candidate.pid = inbox.pid
+                    is_ours = await self._names.register(name, inbox.pid)
+            except (ConnectError, ProcessDown, RemoteError) as error:
+                return error
+
+            if not (is_ours or inbox.ended):
                 candidate.record_refusal(candidate.holder)  # `_stand_by` looks the holder up again.
-                on_standby()
-                if await self._stand_by(name, inbox, candidate):
-                    failures = 0
-                else:
-                    # Some members have not noticed yet that the previous holder is gone.
-                    failures += 1
-                    await trio.sleep(retry_delay(failures, random.random()))
+                return _Outcome.NAME_TAKEN
+            # The process has ended if it has already lost a name conflict.
+            if inbox.ended or await self._has_rival(name, inbox) or inbox.ended:
+                return _Outcome.INTERRUPTED
+            return await self._run_job(name, job, at_least, inbox, claim, candidate)
 
     async def _has_rival(self, name: Any, inbox: Inbox) -> bool:
         """Return whether some member has given the name to another process.
@@ -166,11 +223,21 @@ class Singletons:
             return f"it needs {at_least} {counted}, and has {count} including this one"
         return reason
 
-    async def _wait_for_quorum(self, name: Any, at_least: int, log: RateLimitedLogger) -> None:
+    def _obstacle(self, at_least: int) -> str | None:
+        """Return why this node cannot start a job, or None if it can."""
+        if self._phase.is_cordoned:
+            return CORDONED
+        if stop := self._quorum.stop:
+            return stop.reason
+        return self._quorum_problem(at_least) or self._locks.refusal
+
+    async def _wait_until_eligible(self, name: Any, at_least: int, log: RateLimitedLogger) -> None:
         warn_at = trio.current_time() + QUORUM_WARNING_DELAY
         has_warned = False
-        while not self._work.stopped and (problem := self._quorum_problem(at_least)):
-            if trio.current_time() >= warn_at:
+        while not self._work.stopped and (problem := self._obstacle(at_least)):
+            if self._phase.is_cordoned or self._quorum.is_stopped:  # The node has logged that.
+                warn_at = trio.current_time() + QUORUM_WARNING_DELAY
+            elif trio.current_time() >= warn_at:
                 log.warning("the singleton %s is waiting: %s", safe_repr(name), problem)
                 has_warned = True
             await self._wait_for_change()
@@ -182,33 +249,52 @@ class Singletons:
             logger.info("the singleton %s is no longer waiting for nodes", safe_repr(name))
 
     async def _wait_for_change(self) -> None:
-        """Wait until a node connects or disconnects, or for `NAME_CHECK_INTERVAL` seconds."""
+        """Wait until an obstacle may have changed, or for `NAME_CHECK_INTERVAL` seconds."""
         changed = trio.Event()
         self._names.change_callbacks.add(changed.set)
+        self._quorum.change_callbacks.add(changed.set)
         try:
-            with trio.move_on_after(NAME_CHECK_INTERVAL):
+            with trio.move_on_after(NAME_CHECK_INTERVAL), self._phase.watching_service(changed.set):
                 await changed.wait()
         finally:
             self._names.change_callbacks.discard(changed.set)
+            self._quorum.change_callbacks.discard(changed.set)
 
-    async def _stand_by(self, name: Any, inbox: Inbox, candidate: Candidate) -> bool:
+    async def _stand_by(
+        self, name: Any, candidate: Candidate, on_standby: Callable[[], object], *, is_refused: bool
+    ) -> bool:
         """Wait until the process that has the global name may have lost it, and return True.
 
-        Returns False without waiting if no process has the name.
+        Returns False without waiting if no process has the name. ``is_refused`` says that the
+        members have just refused the name, whereas otherwise only the lock was refused.
         """
         holders = [pid for pid in await self._names.whereis_everywhere(name) if pid is not None]
-        candidate.record_refusal(holders[0] if holders else None)
         if not holders:
+            if is_refused:
+                candidate.record_refusal(None)
+            else:
+                candidate.record_lock_refusal()
             return False
 
-        self._messaging.process(inbox).monitor(holders[0])
-        with trio.move_on_after(STANDBY_POLL_INTERVAL), suppress(ProcessExit):
+        holder = holders[0]
+        candidate.record_refusal(holder)
+        on_standby()
+        with (
+            self._messaging.open_inbox(None, max_length=0) as inbox,
+            trio.move_on_after(STANDBY_POLL_INTERVAL),
+            suppress(ProcessExit),
+        ):
+            self._messaging.process(inbox).monitor(holder)
             down = await inbox.receive(lambda message: type(message) is Down)
-            if holders[0].node != inbox.pid.node:  # A local job records its own end.
-                self.crashes.record_remote_end(candidate.label, holders[0].node.name, down.reason)
+            if holder.node != inbox.pid.node:  # A local job records its own end.
+                self.crashes.record_remote_end(candidate.label, holder.node.name, down.reason)
+
+            delay = self._names.loss_detection_delay * random.random()
+            if holder != candidate.unreachable_holder:
+                delay *= FIRST_DELAY_FRACTION
             candidate.record_holder_down(is_unreachable=down.reason is NOCONNECTION)
             if down.reason is NOCONNECTION:
-                await trio.sleep(self._names.loss_detection_delay * random.random())
+                await trio.sleep(delay)
         return True
 
     async def _run_job[Result](
@@ -217,14 +303,13 @@ class Singletons:
         job: Callable[[], Awaitable[Result]],
         at_least: int,
         inbox: Inbox,
+        claim: Claim,
         candidate: Candidate,
-    ) -> list[Result]:
-        """Run the job, and cancel it if this node loses the global name or the quorum.
-
-        Returns ``[result]``, or ``[]`` if the job was cancelled.
-        """
+    ) -> _Finished[Result] | _Outcome:
+        """Run the job. Cancel it if the lock, the name or ``at_least`` is lost, or at a cordon."""
         job_scope = trio.CancelScope()
         watch_scope = trio.CancelScope()
+        cordon_scope = trio.CancelScope()
         cancel_reasons: list[str] = []
 
         def cancel(reason: str) -> None:
@@ -246,10 +331,18 @@ class Singletons:
                     await self._wait_for_change()
                 cancel("its name was lost")
 
+        async def watch_cordon() -> None:
+            with cordon_scope:
+                await self._wait_until_cordon_ends_jobs()
+                cancel(CORDONED)
+
+        claim.on_lost = cancel
         inbox.on_exit = lambda: cancel("another process has its name")
         self._names.change_callbacks.add(check_quorum)
         self._nursery.start_soon(watch_name, name="check the name of a singleton")
-        check_quorum()
+        self._nursery.start_soon(watch_cordon, name="move a singleton at a cordon")
+        if problem := claim.lost_because or self._obstacle(at_least):
+            cancel(problem)
 
         label = f"the singleton {safe_repr(name)}"
         has_started = False
@@ -264,16 +357,34 @@ class Singletons:
                 has_started = True
                 self._log_start(label, was_cancelled=candidate.was_cancelled)
                 with self.crashes.watch_job(candidate.label):
-                    return [await job()]
+                    return _Finished(await job())
         finally:
             watch_scope.cancel("the job has ended")
+            cordon_scope.cancel("the job has ended")
             self._names.change_callbacks.discard(check_quorum)
             inbox.on_exit = None
 
         if has_started and cancel_reasons:
             candidate.was_cancelled = True
-            logger.warning("%s was cancelled here: %s", label, cancel_reasons[0])
-        return []
+            level = logging.INFO if cancel_reasons[0] is CORDONED else logging.WARNING
+            logger.log(level, "%s was cancelled here: %s", label, cancel_reasons[0])
+        return _Outcome.INTERRUPTED
+
+    async def _wait_until_cordon_ends_jobs(self) -> None:
+        """Wait until the node is cordoned, and its running calls have ended or their time is up.
+
+        The job may be serving those calls, and its cancellation would then cancel them.
+        """
+        phase = self._phase
+        while True:
+            await phase.wait_until(lambda: phase.is_cordoned)
+            if not self._calls.count_for_cordon() or trio.current_time() >= phase.cordon_deadline:
+                return
+            with (
+                trio.move_on_at(phase.cordon_deadline) as scope,
+                phase.watching_service(scope.cancel),
+            ):
+                await self._calls.wait_for_progress()
 
     def _log_start(self, label: str, *, was_cancelled: bool) -> None:
         if was_cancelled:

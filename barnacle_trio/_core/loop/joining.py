@@ -59,6 +59,10 @@ class Joining:
     def is_active(self) -> bool:
         return bool(self._barnacles) and not self._ended.is_set()
 
+    @property
+    def has_ended(self) -> bool:
+        return self._ended.is_set()
+
     @contextmanager
     def include_barnacle(self, hurry: Callable[[], None]) -> Iterator[None]:
         """Keep the node joining during the block, which is cancelled at the time limit.

@@ -1,6 +1,6 @@
 """One owner while the network is healthy: during drains, after a pause, and among clients."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 
 import pytest
@@ -11,7 +11,8 @@ from barnacle_trio import Atom, PeerUnreachable, epmd, open_barnacle
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.cookie import Cookies
 from barnacle_trio._beam.connections.peers import Settings
-from barnacle_trio._beam.owners.locks import LockOwner
+from barnacle_trio._beam.owners.lock_owner import LockOwner
+from barnacle_trio._beam.owners.lock_protocol import term_key
 from barnacle_trio._node.setup import run_node
 from barnacle_trio.testing._memory import _MemoryInterface
 from tests.node.leaving.test_drain_name import drain_during_call
@@ -229,7 +230,7 @@ async def test_resumed_waiter_gives_the_owner_time(kind, returns, network, autoj
             if returns:
                 network.heal(OLD, NEW)
                 await waiter.connect(OLD)
-            await trio.sleep(5)
+            await trio.sleep(11)
             assert owners == ([OLD] if returns else [OLD, NEW])
 
 
@@ -256,14 +257,14 @@ async def test_attempt_made_before_the_owner_returned_is_void(network, autojump_
             assert owners == []
 
 
-async def test_loss_without_a_pause_frees_the_lock_immediately(network, autojump_clock):
+async def test_closed_connection_keeps_the_grant_for_ten_seconds(network, autojump_clock):
     async with network.open_node(OLD) as owner, network.open_node(NEW) as waiter:
         await owner.connect(NEW)
         async with owner.lock(NAME):
             waiter._runtime.peers.get(OLD).close("lost")
-            with trio.fail_after(0.1):
-                async with waiter.lock(NAME) as held:
-                    assert held
+            closed_at = trio.current_time()
+            async with waiter.lock(NAME):
+                assert 10 <= trio.current_time() - closed_at <= 11
 
 
 # -- clients ---------------------------------------------------------------------------------------
@@ -307,6 +308,16 @@ async def test_client_keeps_its_lock_until_the_last_peer_leaves(network, autojum
     assert steps == ["one peer is left"]
 
 
+@contextmanager
+def granted_to_a_contender(node):
+    """Make a node refuse the lock, as it does during the attempt of a waiter."""
+    server = node._runtime.cluster.locks.server
+    grant = (term_key(NAME), b"contender", node._runtime.kernel.pid)
+    assert server.acquire(*grant)
+    yield
+    server.release(*grant)
+
+
 async def test_client_asks_a_new_peer_again_after_a_contender_left(network, autojump_clock):
     async with (
         network.open_node(OLD) as old,
@@ -315,7 +326,7 @@ async def test_client_asks_a_new_peer_again_after_a_contender_left(network, auto
     ):
         await client.connect(OLD)
         async with client.lock(NAME):
-            async with new.lock(NAME):  # as during a waiter's attempt, which `old` will refuse
+            with granted_to_a_contender(new):
                 await client.connect(NEW)
                 await wait_all_tasks_blocked()
             await trio.sleep(2)
@@ -329,19 +340,18 @@ async def test_peer_that_refused_the_lock_does_not_protect_it(network, autojump_
         network.open_node(OLD) as old,
         network.open_node(NEW) as new,
         open_client(network, CALLER) as client,
-        new.lock(NAME),
     ):
         await client.connect(OLD)
 
-        async def meet_other_owner():
+        async def meet_contender():
             async with client.lock(NAME):
                 await client.connect(NEW)
                 await wait_all_tasks_blocked()
                 await old.disconnect(CALLER)
                 await trio.sleep(1)
 
-        with pytest.raises(PeerUnreachable, match="has lost the lock"):
-            await meet_other_owner()
+        with granted_to_a_contender(new), pytest.raises(PeerUnreachable, match="is a client"):
+            await meet_contender()
 
 
 async def test_block_that_cannot_be_cancelled_still_gets_the_error(network, autojump_clock):
@@ -402,7 +412,7 @@ async def test_singleton_does_not_start_on_a_late_grant(network, autojump_clock,
 
         async def register_after_cut(name, pid):
             network.cut(OLD, NEW)
-            nursery.start_soon(own, healthy, "singleton", owners)
+            nursery.start_soon(own, healthy, "name", owners)  # as a BEAM process, without the lock
             await until(lambda: owners and not separated.members.value, 60)
             return await register(name, pid)
 

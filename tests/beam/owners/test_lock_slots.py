@@ -5,7 +5,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio._beam.owners import lock_protocol, lock_slots
-from barnacle_trio._beam.owners.locks import REPLY_TIMEOUT, LockOwner
+from barnacle_trio._beam.owners.lock_owner import REPLY_TIMEOUT, LockOwner
 from tests.support.memory_pairs import A, B
 
 SLOTS = 5
@@ -63,10 +63,10 @@ async def test_taking_a_lock_does_not_visit_the_other_locks(
 
     nursery.start_soon(hold, a, "other", [], 60)
     await wait_all_tasks_blocked()
-    [owner] = a._runtime.cluster.locks._owners.values()
+    [claim] = a._runtime.cluster.locks._claims.values()
     async with a.lock("outer"):
         with monkeypatch.context() as patch:
-            patch.setattr(owner, "key", WatchedKey(owner.key))
+            patch.setattr(claim.owner, "key", WatchedKey(claim.owner.key))
             async with a.lock("inner") as held:
                 assert held
 

@@ -7,9 +7,9 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from barnacle_trio import Atom, ConfigurationError, Pid, ProcessDown, ProcessExit
+from barnacle_trio import Atom, ConfigurationError, PeerUnreachable, Pid, ProcessDown, ProcessExit
 from barnacle_trio._beam.owners import lock_protocol
-from barnacle_trio._beam.owners.locks import LockOwner
+from barnacle_trio._beam.owners.lock_owner import LockOwner
 from barnacle_trio.etf import EncodeError
 from barnacle_trio.testing import MemoryNetwork, open_memory_nodes
 from tests.support.beam import open_beam
@@ -157,11 +157,14 @@ async def test_waiter_does_not_block_others(autojump_clock, network):
         assert lock_counts(a, b, c) == [0, 0, 0]
 
 
-async def test_disconnect_frees_locks(a, b):
+async def test_disconnect_frees_locks_after_the_failure_timeout(autojump_clock, a, b):
     async with b.lock("x"):
         await wait_all_tasks_blocked()
         assert lock_counts(a) == [1]
         await a.disconnect(B)
+        await trio.sleep(9.9)
+        assert not await is_free(a)
+        await trio.sleep(1)
         assert lock_counts(a) == [0]
         assert await is_free(a)
 
@@ -177,12 +180,20 @@ async def test_late_peer_also_refuses_lock(caplog):
     assert not caplog.messages
 
 
-async def test_duplicate_lock_is_logged(caplog):
-    async with open_memory_nodes(A, B) as (a, b), a.lock("x"), b.lock("x"):
-        await a.connect(B)
-        await wait_all_tasks_blocked()
-    assert caplog.text.count("refused a lock that this node already holds") == 2
-    assert "is trying to take it, or took it" in caplog.text  # A refusal does not say which.
+@pytest.mark.parametrize("hidden", [False, True])
+async def test_two_owners_that_meet_are_both_cancelled(hidden, network, autojump_clock):
+    async def hold(node, rival):
+        with pytest.raises(PeerUnreachable, match=f"lost the lock 'x', because {rival} held it"):
+            async with node.lock("x"):
+                await trio.sleep(60)
+
+    async with network.open_node(A, hidden=hidden) as a, network.open_node(B) as b:
+        async with a.lock("y"), trio.open_nursery() as nursery:
+            nursery.start_soon(hold, a, B)
+            nursery.start_soon(hold, b, A)
+            await trio.sleep(1)
+            await a.connect(B)
+        assert await is_free(a)
 
 
 async def test_hidden_nodes_lock_via_common_peer(network):
@@ -201,8 +212,8 @@ async def test_hidden_nodes_lock_via_common_peer(network):
 async def test_owner_exit_cancels_block(a, b):
     async def work(box):
         async with a.lock("x"):
-            (owner,) = a._runtime.cluster.locks._owners.values()
-            box.link(owner.pid)
+            (claim,) = a._runtime.cluster.locks._claims.values()
+            box.link(claim.owner.pid)
             await wait_all_tasks_blocked()
             box._processes.close(box._inbox, Atom("enough"))
             await trio.sleep_forever()

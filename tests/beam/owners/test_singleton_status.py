@@ -163,7 +163,9 @@ async def test_waiting_for_the_join(autojump_clock, network):
         await start(nursery, run_job, node)
         assert states(node) == [("waiting", "this node is still joining the cluster")]
         await trio.sleep(11)
-        assert states(node) == [RUNNING]
+        assert states(node) == [
+            ("waiting", "discovery has not answered yet, and no peer has connected")
+        ]
         nursery.cancel_scope.cancel()
 
 

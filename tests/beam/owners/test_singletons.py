@@ -72,9 +72,9 @@ async def test_failover_from_frozen_node(autojump_clock):
         for name in set(NAMES[:3]) - {first}:
             network.cut(first, name)
         await trio.sleep(FAILURE_TIMEOUT + 2)
-        assert jobs.running - {first}
-        await trio.sleep(5)
-        assert first not in jobs.running
+        assert not jobs.running
+        await trio.sleep(FAILURE_TIMEOUT + 2)
+        assert len(jobs.running - {first}) == len(jobs.running) == 1
         nursery.cancel_scope.cancel()
 
 
@@ -218,7 +218,7 @@ async def test_healed_partition_keeps_one_job(autojump_clock):
         await trio.sleep(2)
         assert len(jobs.running) == 1
         cross_links = list(itertools.product(NAMES[:2], NAMES[2:4]))
-        for change, seconds, count in ((network.cut, 20, 2), (network.heal, 60, 1)):
+        for change, seconds, count in ((network.cut, 25, 1), (network.heal, 60, 1)):
             for pair in cross_links:
                 change(*pair)
             await trio.sleep(seconds)
