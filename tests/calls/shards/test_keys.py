@@ -58,7 +58,9 @@ def test_shard_of_a_key_never_changes(key_type, key, shard):
 
 
 def test_worker_of_a_shard_never_changes():
-    assert "".join(worker[6] for worker in place("tenants", workers(5))[:20]) == "44040000102301322400"
+    assert (
+        "".join(worker[6] for worker in place("tenants", workers(5))[:20]) == "44040000102301322400"
+    )
 
 
 @pytest.mark.parametrize(
