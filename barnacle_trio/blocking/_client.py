@@ -156,7 +156,7 @@ class Client:
 
             async def wait(session: Session) -> None:
                 with session.reachability.required(partial(session.caller.has_worker, function)):
-                    await call.wait(join=session.reachability.wait_for_first_round)
+                    await call.wait(join=session.reachability.join)
 
             run_blocking(loop, wait)
             return call.result()

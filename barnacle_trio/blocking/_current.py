@@ -167,4 +167,4 @@ class _AlwaysReachable(Reachability):
     async def refresh(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    wait_for_connection = wait_for_first_round = refresh
+    wait_for_connection = wait_for_first_round = join = refresh

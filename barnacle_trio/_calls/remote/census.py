@@ -146,8 +146,9 @@ class Census:
         return frozenset(keys) if is_known else None
 
     def _on_exit(self, name: NodeName) -> None:
-        self._lost.pop(name, None)
-        self._retired[name] = None
+        if name in self._lost:  # A node that was only listed may be about to start.
+            del self._lost[name]
+            self._retired[name] = None
 
     def _forget_gone_peers(self) -> None:
         """Forget the peers that discovery has dropped. If it lists one again, that one is new."""

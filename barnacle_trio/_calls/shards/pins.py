@@ -19,6 +19,7 @@ from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio.etf import Pid, Reference
 from .covering import MASK_BYTES, PIN, RELEASE, service_name
+from .holders import pass_on
 from .owner import ShardOwner
 from .tickets import Pin
 
@@ -94,6 +95,7 @@ class Pins:
         elif (entry := self._entries.get(ticket)) is None:
             raise self._broken_error()
         else:
+            pass_on(request, b"pin")  # A hand-over waits for this call, so it admits nested ones.
             with entry.pin.shown():
                 yield
 

@@ -23,6 +23,7 @@ from barnacle_trio import (
     remote,
 )
 from barnacle_trio._calls.remote import census
+from barnacle_trio.testing import open_memory_nodes
 from tests.lab.simulation import DISCOVERIES, REGISTRY, open_simulation
 
 runs = Counter()
@@ -148,6 +149,14 @@ async def test_function_with_one_slot_can_call_itself_everywhere(autojump_clock)
         assert await cluster["a"].node.run(spread.options(timeout=5), 2) == 4
 
 
+async def test_healthy_call_needs_no_time(mock_clock, nursery):
+    async with open_memory_nodes("a@memory", "b@memory") as (a, b):
+        await a.connect(b.name)
+        for node in (a, b):
+            await nursery.start(node.serve, host_of)
+        assert await hosts_reached(a) == "ab"
+
+
 async def test_bad_calls_are_refused_before_anything_is_sent(autojump_clock):
     async with open_cluster() as (_cluster, caller):
         with pytest.raises(ConfigurationError, match="has the option node"):
@@ -181,6 +190,15 @@ async def test_timeout_covers_the_whole_call(autojump_clock):
         assert trio.current_time() - started_at == pytest.approx(2)
         assert [*error.results.values()] == ["a", "c"]
         assert type(error.errors["b@memory"]) is JobTimeoutError
+
+
+async def test_timeout_includes_the_wait_for_a_worker(autojump_clock):
+    async with open_simulation(serve) as cluster:
+        caller = await start_caller(cluster)
+        cluster.network.call_later(5, cluster.nursery.start_soon, cluster.start, "a")
+        with trio.fail_after(20.1):
+            error = await incomplete(caller, host_of.options(timeout=20), 1000)
+        assert "did not finish within 20 s" in str(error)
 
 
 async def test_cancelling_frees_all_workers(autojump_clock):
