@@ -14,7 +14,8 @@ import trio
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._base.callables import signature_of
 from barnacle_trio._base.formatting import shorten
-from ._modules import Function, check_target, import_user_module, reporting_user_errors
+from barnacle_trio._calls.remote.keys import is_open_keys
+from ._modules import Function, State, check_target, import_user_module, reporting_user_errors
 from ._shutdown import EXIT_DELAY, Shutdown
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class Lifespan:
 
     async def run(
         self,
-        work: Callable[[Sequence[Function]], Awaitable[None]],
+        work: Callable[[Sequence[Function | State]], Awaitable[None]],
         shutdown: Shutdown,
         guest: GuestRun | None,
     ) -> None:
@@ -131,11 +132,12 @@ class Lifespan:
                 guest.loop, self.target, enter, lambda value: guest.call(partial(block, value))
             )
 
-    def _functions_in(self, value: object) -> list[Function]:
+    def _functions_in(self, value: object) -> list[Function | State]:
         if value is None:
             return []
-        items: list[Any] = list(value) if isinstance(value, Iterable) else [value]
-        if not all(isinstance(item, RemoteFunction) for item in items):
+        is_single = is_open_keys(value)  # It is a mapping, and so would seem to be an empty list.
+        items: list[Any] = list(value) if isinstance(value, Iterable) and not is_single else [value]
+        if not all(isinstance(item, RemoteFunction) or is_open_keys(item) for item in items):
             # Only types are shown, because the repr of a pool may contain a password.
             types = ", ".join(sorted({type(item).__name__ for item in items}))
             found = f"{type(value).__name__} of {types}" if isinstance(value, Iterable) else types

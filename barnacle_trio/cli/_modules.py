@@ -1,5 +1,7 @@
 """Imports the modules that ``barnacle serve`` is given, and chooses their functions."""
 
+from __future__ import annotations
+
 import ast
 import inspect
 import logging
@@ -10,7 +12,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._base.errors import leaf_exceptions
@@ -26,11 +28,16 @@ from barnacle_trio._calls.remote.function import (
     serve_options_of,
     wrong_order,
 )
+from barnacle_trio._calls.remote.keys import is_open_keys
 from ._console import CommandError
+
+if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.open_keys import OpenKeys
 
 logger = logging.getLogger("barnacle_trio.cli")
 
 type Function = RemoteFunction[..., Any]
+type State = OpenKeys[Any, Any]  # The result of `Shards.implement`.
 
 _MACHINERY = {*FRAMEWORK_PACKAGES, "contextlib", "importlib"}
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # Python 3.14 has none.
@@ -50,15 +57,17 @@ def check_target(target: str) -> None:
 def load_functions(targets: Iterable[str], *, may_be_empty: str = "") -> list[Function]:
     """Import each ``MODULE[:FUNCTION]``, and return the functions to serve, one for each name.
 
-    Each module must have some, except the one that is named ``may_be_empty``.
+    Each module must have some or a `State`, except the one that is named ``may_be_empty``.
     """
     by_name: dict[str, list[Function]] = {}
     hidden: dict[str, Definition] = {}
     for target in targets:
         module_name, _, attribute = target.partition(":")
         module = import_user_module(module_name)
+        if is_open_keys(vars(module).get(attribute)):
+            continue
         functions = [_get_function(module, attribute)] if attribute else _own_functions(module)
-        if not functions and module_name != may_be_empty:
+        if not functions and not _module_states(module) and module_name != may_be_empty:
             raise _no_functions_error(module)
         if not attribute:
             hidden |= _hidden_functions(module)
@@ -68,6 +77,40 @@ def load_functions(targets: Iterable[str], *, may_be_empty: str = "") -> list[Fu
     for name in sorted(hidden.keys() - by_name.keys()):
         logger.warning("a function is not served, because %s", wrong_order(hidden[name]))
     return [_choose(copies) for _name, copies in sorted(by_name.items())]
+
+
+def load_states(targets: Iterable[str], functions: Sequence[Function]) -> list[State]:
+    """Return the results of `Shards.implement` to serve, after `load_functions` has succeeded.
+
+    These are all that a ``MODULE`` has, and each ``MODULE:NAME``. A function must not run without
+    the state of its shards, so that is also taken from the modules that contain the function.
+    """
+    found: list[State] = []
+    module_names = []
+    for target in targets:
+        module_name, _, attribute = target.partition(":")
+        module_names.append(module_name)
+        states = _module_states(sys.modules[module_name])
+        found += (state for name, state in states.items() if attribute in ("", name))
+
+    definitions = [definition_of(function, "serve") for function in functions]
+    needed = {d.shards or d.covers for d in definitions} - {state.shards for state in found}
+    module_names += (getattr(f.implementation, "__module__", "") for f in functions)
+    for module in filter(None, map(sys.modules.get, module_names)):
+        found += (state for state in _module_states(module).values() if state.shards in needed)
+
+    by_name: dict[str, State] = {}
+    for state in found:
+        if by_name.setdefault(state.shards.name, state) is not state:
+            raise ConfigurationError(
+                f"there are several implementations of the shards {state.shards.name!r}, but a "
+                "node can serve only one: list it and the functions to serve as MODULE:NAME"
+            )
+    return list(by_name.values())
+
+
+def _module_states(module: ModuleType) -> dict[str, State]:
+    return {name: value for name, value in vars(module).copy().items() if is_open_keys(value)}
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from barnacle_trio._base.validation import check_seconds
 from barnacle_trio.blocking._hosts import green_thread_library
 from . import _django as django
 from ._lifespan import Lifespan, check_lifespan_target
-from ._modules import check_target, load_functions, reporting_user_errors
+from ._modules import check_target, load_functions, load_states, reporting_user_errors
 from ._options import Flag, NodeFlags, RepeatedOption, StrategyOption, Verbose
 from ._shutdown import limiting_exit_after_error, warn_about_new_handlers
 from ._worker import UserProgram, run_worker
@@ -29,7 +29,8 @@ from ._worker_log import complete_logging, protect_loggers, unmute_libraries
 from ._worker_settings import WorkerSettings, parse_limit, parse_page_address
 
 SERVE_HELP = """A module's functions are those that it decorates with `@remote`, and those that have
-an implementation from `implement()`. It does not serve the others that it imports.
+an implementation from `implement()`. It does not serve the others that it imports. It also serves
+the module's results of `Shards.implement()`.
 
 Examples:
 
@@ -124,6 +125,7 @@ def _load_program(targets: Sequence[str], lifespan_target: str | None, verbose: 
             django.set_up()
 
     functions = load_functions(targets, may_be_empty=(lifespan_target or "").partition(":")[0])
+    states = load_states(targets, functions)
     lifespan = None if lifespan_target is None else Lifespan.load(lifespan_target)
 
     library = green_thread_library()
@@ -138,7 +140,7 @@ def _load_program(targets: Sequence[str], lifespan_target: str | None, verbose: 
     else:
         unmute_libraries()
     warn_about_new_handlers(default_handlers)
-    return UserProgram(functions, lifespan, verbose, stop_handlers())
+    return UserProgram(functions, states, lifespan, verbose, stop_handlers())
 
 
 def _run_on_asyncio(program: UserProgram, settings: WorkerSettings) -> None:
