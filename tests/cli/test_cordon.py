@@ -25,7 +25,7 @@ async def test_worker_goes_out_of_service_and_back(tmp_path):
         assert_fails(await barnacle("call", "echo"), 1, "is cordoned", "barnacle uncordon")
         assert await output("call", "echo", "--node", worker.name)
         assert await output("call", "count", 1, "--node", worker.name) == "0\n"
-        assert await output("status", worker.name, code=0)  # A cordon is no problem.
+        assert "cordoned" in await output("status", worker.name, code=0)
         assert f"cordoned workers are not counted: {worker.name}" in await output("functions")
 
         assert "is in service" in await output("uncordon", worker.name)

@@ -8,7 +8,7 @@ import yaml
 
 from tests.lab.network import open_lan
 from tests.support.beam import unique
-from tests.support.cli_lab import command, environ, output, serving
+from tests.support.cli_lab import barnacle, command, environ, output, serving
 from tests.support.pages import blocks
 from tests.support.process import ROOT, run_program
 from tests.support.programs import require_program
@@ -116,3 +116,10 @@ async def test_worker_on_loopback_needs_no_strategy_for_locks(tmp_path):
     (tmp_path / "shop.py").write_text(SHOP)
     async with serving("shop", "--name", unique("shop", "localhost"), cwd=tmp_path) as worker:
         assert await output("call", "try_lock", "--node", worker.name) == "true\n"
+
+
+@pytest.mark.parametrize(("flags", "code"), [((), 1), (("--allow-minority",), 0)])
+async def test_worker_without_its_cluster_locks_only_with_allow_minority(tmp_path, flags, code):
+    (tmp_path / "shop.py").write_text(SHOP)
+    async with serving("shop", "--strategy", "node-file:missing", *flags, cwd=tmp_path) as worker:
+        assert (await barnacle("call", "try_lock", "--node", worker.name)).code == code
