@@ -1,15 +1,16 @@
 """Runs the actions behind the page's buttons."""
 
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
 from barnacle_trio import Node
 from barnacle_trio._base.errors import BarnacleError, message_for_peers
 from barnacle_trio._base.formatting import one_line
+from barnacle_trio._base.names import NodeName
 from barnacle_trio._core.loop.barnacle import Barnacle
+from barnacle_trio._node.leaving.cordon_requests import Call, request_cordon, request_uncordon
 from barnacle_trio._node.node import runtime_of
 
 logger = logging.getLogger("barnacle_trio.page")
@@ -37,6 +38,45 @@ def check_is_current(command: dict[str, Any]) -> None:
     raise ActionRefused("The page was out of date, so nothing was done: try again.", 409)
 
 
+class Controls(Protocol):
+    def offered(self, status: dict[str, Any]) -> list[str]:
+        """Return the actions that are possible now. ``status`` is from `NodeStatus.as_json`."""
+
+    async def run(self, command: dict[str, Any], by: str, nursery: trio.Nursery, /) -> str:
+        """Run an action for the user ``by``, or start it in ``nursery`` if it takes long.
+
+        Return a one-line message for that user, or raise `ActionRefused`.
+        """
+
+
+class PeerControls:
+    """Cordons and uncordons the node ``name`` in another process. ``call`` is `Node.call`."""
+
+    def __init__(self, call: Call, name: NodeName) -> None:
+        self._call = call
+        self._name = name
+
+    def offered(self, status: dict[str, Any]) -> list[str]:
+        is_cordoned = status["node"].get("cordoned")
+        if is_cordoned is None:  # Version 2.0.0 has no cordons.
+            return []
+        return ["uncordon" if is_cordoned else "cordon"]
+
+    async def run(self, command: dict[str, Any], _by: str, _nursery: trio.Nursery, /) -> str:
+        try:
+            match command:
+                case {"action": "cordon", "creation": int(creation)}:
+                    if await request_cordon(self._call, self._name, grace=GRACE, creation=creation):
+                        return "Cordoned. Its work has ended or moved."
+                    return "The node still has work, or was uncordoned: see its events."
+                case {"action": "uncordon", "creation": int(creation)}:
+                    await request_uncordon(self._call, self._name, creation=creation)
+                    return "The node is back in service."
+        except BarnacleError as error:
+            raise ActionRefused(f"{one_line(error, 400)}.", 409) from error
+        raise ActionRefused("Unknown action.")
+
+
 class NodeControls:
     """Controls a node that runs in this process."""
 
@@ -45,7 +85,6 @@ class NodeControls:
         self._runtime = runtime_of(node)
 
     def offered(self, status: dict[str, Any]) -> list[str]:
-        """Return the actions that are possible now. ``status`` is from `NodeStatus.as_json`."""
         phase = self._runtime.phase
         if phase.is_draining or phase.is_closed:
             return []
@@ -56,10 +95,6 @@ class NodeControls:
         return actions
 
     async def run(self, command: dict[str, Any], by: str, nursery: trio.Nursery) -> str:
-        """Run an action for the user ``by``, or start it in ``nursery`` if it takes long.
-
-        Return a one-line message for that user, or raise `ActionRefused`.
-        """
         node = self._node
         if (command.get("node"), command.get("creation")) != (node.name, node.creation):
             raise ActionRefused("The node has restarted, so nothing was done.", 409)
@@ -78,21 +113,18 @@ class NodeControls:
                     await barnacle.resume()
                 return "Discovery has resumed."
             case {"action": "cordon"}:
-                nursery.start_soon(self._run_unattended, "cordon", self._cordon)
-                await self._runtime.phase.wait_until(self._is_out_of_service)
+                self._runtime.cordon.start(GRACE)
+                nursery.start_soon(self._runtime.cordon.wait, GRACE)  # It logs unfinished work.
                 return f"Cordoned. Running calls have {GRACE:g} s to finish."
             case {"action": "uncordon"}:
                 await node.uncordon()
                 return "The node is back in service."
             case {"action": "drain", "name": node.name.basename}:
-                nursery.start_soon(self._run_unattended, "drain", self._drain)
+                nursery.start_soon(self._drain)
                 return "The node is leaving the cluster."
             case {"action": "drain"}:
                 raise ActionRefused("The name you typed does not match the node's name.")
         raise ActionRefused("Unknown action.")
-
-    def _is_out_of_service(self) -> bool:
-        return self._runtime.phase.is_out_of_service or self._runtime.phase.is_closed
 
     def _barnacles(self) -> list[Barnacle]:
         sources = self._runtime.overview.barnacles
@@ -125,21 +157,16 @@ class NodeControls:
         more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
         return f"{prefix}Refreshed: {summary}. Not connected: {one_line(name)} ({reason}){more}."
 
-    async def _cordon(self) -> None:
-        await self._node.cordon(GRACE)
-
     async def _drain(self) -> None:
         block = self._runtime.signal_block
         if block is not None:  # The page may run inside it, and be cancelled with it.
             block.request_drain()
-        else:
-            await self._runtime.drain_with_barnacles(GRACE)
+            return
 
-    async def _run_unattended(self, name: str, action: Callable[[], Awaitable[None]]) -> None:
-        """Run an action whose task nobody awaits. It must not crash the program."""
         try:
-            await action()
+            await self._runtime.drain_with_barnacles(GRACE)
         except trio.ClosedResourceError:
             return  # The program has already closed the node.
         except Exception:
-            logger.exception("the %s of %s that the page requested failed", name, self._node.name)
+            # Nobody awaits this task, and it must not crash the program.
+            logger.exception("the drain of %s that the page requested failed", self._node.name)

@@ -2,83 +2,26 @@
 
 import re
 import signal
-from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
-
-from tests.support.ports import free_port
 
 pytest.importorskip("playwright", reason="it needs playwright (pip install playwright)")
 
 from playwright.sync_api import expect
 
-from tests.support.page_lab import open_browser, run_nodes
+from tests.page.cluster import (
+    BOLD,
+    CART,
+    CONTRAST_SCRIPT,
+    ITALIC,
+    MAIL,
+    SHOP,
+    TIMEOUT_MS,
+    TOKEN,
+    row,
+)
 
 pytestmark = pytest.mark.slow
-
-TOKEN = "a token that is long enough for a page"
-TIMEOUT_MS = 30_000.0  # generous, for a busy machine
-CONTRAST_SCRIPT = (Path(__file__).parents[1] / "support" / "page_contrast.js").read_text()
-SHOP, CART, MAIL = "shop@127.0.3.7", "cart@127.0.3.8", "mail@127.0.3.9"
-BOLD, ITALIC = "<b>x</b>@127.0.3.66", "<i>y</i>@127.0.3.67"
-
-expect.set_options(timeout=TIMEOUT_MS)
-
-
-@pytest.fixture(scope="module")
-def browser():
-    with open_browser() as browser:
-        yield browser
-
-
-class Cluster:
-    """Nodes that share one port. The first node serves the page."""
-
-    def __init__(self, browser, stack):
-        self._browser = browser
-        self._stack = stack
-        self._port = free_port()
-        self._names = []
-        self._token = None  # with which new tabs are logged in
-        self.shop = None
-
-    def open(self, *names, barnacle_options=None, **page):
-        """Start the first node and open its page. The other nodes are only listed by discovery."""
-        self._names = names
-        if page.get("control"):
-            page["token"] = self._token = TOKEN
-        self.shop = self.run(names[0], page=page, **(barnacle_options or {}))
-        return self.open_tab()
-
-    def run(self, *names, **options):
-        options = {"everybody": self._names, "poll_interval": 1.0, **options}
-        return self._stack.enter_context(run_nodes(*names, port=self._port, **options))
-
-    def open_tab(self, *, width=1600, height=1000, theme="light", before_load=lambda page: None):
-        """Open the page in a new tab. ``before_load`` is called with the tab first."""
-        size = {"width": width, "height": height}
-        context = self._browser.new_context(viewport=size, color_scheme=theme)
-        self._stack.callback(context.close)
-        if self._token is not None:
-            context.request.post(
-                f"{self.shop.url}login", form={"token": TOKEN}, headers={"origin": self.shop.url}
-            )
-        page = context.new_page()
-        page.set_default_timeout(TIMEOUT_MS)
-        before_load(page)
-        page.goto(self.shop.url)
-        return page
-
-
-@pytest.fixture
-def cluster(browser):
-    with ExitStack() as stack:
-        yield Cluster(browser, stack)
-
-
-def row(page, name):
-    return page.locator("#rows tr", has_text=name)
 
 
 def test_layout_and_contrast(cluster):
@@ -149,7 +92,7 @@ def test_functions_and_their_problems(cluster):
 
 
 def test_task_that_keeps_crashing(cluster):
-    page = cluster.open(SHOP, barnacle_options={"crashing_task": "<i>y</i>"})
+    page = cluster.open(SHOP, barnacle_options={"crashing_tasks": ["<i>y</i>"]})
     expect(page.locator("#headline")).to_contain_text("A task keeps crashing")
     expect(page.locator("#findings")).to_contain_text("the task <i>y</i> has failed")
     expect(page.locator("#findings")).to_contain_text("raised ConnectionRefusedError")
@@ -296,9 +239,10 @@ def test_keyboard_navigation_and_drain(cluster):
             page.keyboard.press(key)
         return page.evaluate("document.activeElement.id || document.activeElement.textContent")
 
-    assert [press("Tab") for _ in range(6)] == [
+    assert [press("Tab") for _ in range(7)] == [
         "refresh",
         "pause",
+        "cordon",
         "drain",
         "filter",
         "text",
@@ -309,7 +253,7 @@ def test_keyboard_navigation_and_drain(cluster):
     expect(page.locator("#pause-dialog")).to_be_visible()
     assert press("Escape") == "pause"
     expect(page.locator("#pause-dialog")).to_be_hidden()
-    assert press("Tab", "Enter") == "typed-name"
+    assert press("Tab", "Tab", "Enter") == "typed-name"
     draining = page.locator("#drain-dialog")
     expect(draining).to_be_visible()
     page.keyboard.type("sho")
@@ -323,6 +267,7 @@ def test_keyboard_navigation_and_drain(cluster):
     assert press("Tab") == "confirm-drain"
     press("Enter")
     expect(page.locator("#headline")).to_have_text("This node has left the cluster")
+    expect(page.locator("#actions button:visible")).to_have_count(0)
     assert cart.process.poll() is None
 
 
@@ -385,6 +330,8 @@ def test_grouping_and_filtering(cluster):
     expect(page.locator("#rows tr")).to_have_count(3)  # the total, the missing peer, the group
     page.fill("#filter", "WEB-4")
     expect(page.locator("#rows tr")).to_have_count(7)
+    page.fill("#filter", "shop")
+    expect(page.locator("#rows tr")).to_contain_text([SHOP])
     page.fill("#filter", "nobody")
     expect(page.locator("#no-match")).to_be_visible()
     page.fill("#filter", "")
@@ -397,6 +344,8 @@ def test_login_persists(cluster):
     page.fill("#token", "guessed")
     page.keyboard.press("Enter")
     expect(page.locator("#wrong")).to_be_visible()
+    expect(page.locator("#token")).to_be_focused()
+    page.goto(f"{cluster.shop.url}page.html")
     page.fill("#token", TOKEN)
     page.keyboard.press("Enter")
     expect(page.locator("#node")).to_have_text(SHOP)

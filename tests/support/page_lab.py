@@ -22,14 +22,17 @@ from barnacle_trio import (
     ChildSpec,
     DiscoveryError,
     FixedPort,
+    Shards,
     merge,
     open_barnacle,
     open_node,
     remote,
     supervise,
 )
+from barnacle_trio._calls.shards import failures as _failures
 from barnacle_trio._core.supervision import crashes as _crashes
 from barnacle_trio.page import serve_page
+from tests.support.few_shards import few_shards
 from tests.support.programs import require_program
 
 
@@ -136,14 +139,26 @@ async def other_markup(text: str, count: int) -> None:
     pass
 
 
-FUNCTIONS = {f.__name__: f for f in (embed, quote, tokens, markup, other_markup)}
+@remote
+async def send_mail(address: str) -> None:
+    raise OSError("the mail server is down")
 
 
-async def keep_calling(node, function, argument, timeout):
+FUNCTIONS = {f.__name__: f for f in (embed, quote, tokens, markup, other_markup, send_mail)}
+FEEDS = Shards("feeds", str)
+
+
+async def poll_feed(key):
+    if key.startswith("<"):
+        raise ConnectionRefusedError
+    await trio.sleep_forever()
+
+
+async def keep_calling(node, function, argument, timeout, interval=0.02):
     while True:
         with suppress(BarnacleError, TimeoutError):
             await node.run(FUNCTIONS[function].options(timeout=timeout), argument)
-        await trio.sleep(0.02)
+        await trio.sleep(interval)
 
 
 async def crash(*, task_status):
@@ -186,7 +201,9 @@ async def main(
     member=False,
     singletons=(),
     merge_error=None,
-    crashing_task=None,
+    crashing_tasks=(),
+    feeds=None,
+    page_port=0,
     **options,
 ):
     """Print the port of the page (0 if there is none), and run nodes until standard input ends.
@@ -196,7 +213,8 @@ async def main(
     Each node ``serves`` some `FUNCTIONS`, and has a task for each item of ``calls``, which holds
     the arguments of `keep_calling`. ``merge_error`` adds a source that fails: "timeout" or "bug".
     Each node also runs ``singletons``, which are pairs of a name and ``at_least``.
-    ``crashing_task`` is the name of a supervised child that always crashes.
+    ``crashing_tasks`` are the names of supervised children that always crash. ``feeds`` are the
+    keys of sharded tasks, of which those that start with ``<`` crash.
     """
     strategy = Registry(everybody)
     if merge_error is not None:
@@ -219,12 +237,13 @@ async def main(
             for singleton, at_least in singletons:
                 run = partial(node.run_singleton, singleton, trio.sleep_forever, at_least=at_least)
                 nursery.start_soon(run)
-        if crashing_task is not None:
-            _crashes.MIN_ALARM_SECONDS = 0
-            await nursery.start(supervise, ChildSpec(crashing_task, crash))
-        page_port = 0
+            if feeds is not None:
+                await nursery.start(node.run_sharded, FEEDS, poll_feed, feeds)
+        for task in crashing_tasks:
+            await nursery.start(supervise, ChildSpec(task, crash))
         if page is not None:
-            page_port = await nursery.start(partial(serve_page, nodes[names[0]], port=0, **page))
+            serve = partial(serve_page, nodes[names[0]], port=page_port, **page)
+            page_port = await nursery.start(serve)
         print(page_port, flush=True)
         await run_commands(nodes, everybody)
         nursery.cancel_scope.cancel("the standard input ended")
@@ -233,4 +252,8 @@ async def main(
 if __name__ == "__main__":
     # The tests cause failures on purpose, so do not log them.
     logging.getLogger("barnacle_trio").setLevel(logging.CRITICAL)
-    trio.run(partial(main, **json.loads(sys.argv[1])))
+    _crashes.MIN_ALARM_SECONDS = 0
+    _failures.MIN_ALARM_SECONDS = 0
+    spec = json.loads(sys.argv[1])
+    with few_shards(spec.pop("shard_count", 16)):
+        trio.run(partial(main, **spec))

@@ -78,7 +78,7 @@ function drawButtons() {
 
 export function drawActions(latest, stale) {
   const hasRestarted = snapshot !== null && latest.node.creation !== snapshot.node.creation;
-  if (hasRestarted || stale !== isStale) showResult("");
+  if (hasRestarted || (stale && !isStale)) showResult("");
   snapshot = latest;
   isStale = stale;
 

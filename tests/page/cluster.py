@@ -1,0 +1,61 @@
+"""A cluster whose page is open in a browser. Import this only if playwright is installed."""
+
+from pathlib import Path
+
+from playwright.sync_api import expect
+
+from tests.support.page_lab import run_nodes
+from tests.support.ports import free_port
+
+TOKEN = "a token that is long enough for a page"
+TIMEOUT_MS = 30_000.0  # generous, for a busy machine
+CONTRAST_SCRIPT = (Path(__file__).parents[1] / "support" / "page_contrast.js").read_text()
+SHOP, CART, MAIL = "shop@127.0.3.7", "cart@127.0.3.8", "mail@127.0.3.9"
+BOLD, ITALIC = "<b>x</b>@127.0.3.66", "<i>y</i>@127.0.3.67"
+
+expect.set_options(timeout=TIMEOUT_MS)
+
+
+class Cluster:
+    """Nodes that share one port. The first node serves the page."""
+
+    def __init__(self, browser, stack):
+        self._browser = browser
+        self._stack = stack
+        self._port = free_port()
+        self._names = []
+        self._token = None  # with which new tabs are logged in
+        self.shop = None
+
+    def open(self, *names, barnacle_options=None, **page):
+        """Start the first node and open its page. The other nodes are only listed by discovery."""
+        self._names = names
+        if page.get("control"):
+            page["token"] = self._token = TOKEN
+        self.shop = self.run(names[0], page=page, **(barnacle_options or {}))
+        return self.open_tab()
+
+    def run(self, *names, **options):
+        options = {"everybody": self._names, "poll_interval": 1.0, **options}
+        return self._stack.enter_context(run_nodes(*names, port=self._port, **options))
+
+    def open_tab(
+        self, *, width=1600, height=1000, theme="light", before_load=lambda page: None, **options
+    ):
+        """Open the page in a new tab. ``before_load`` is called with the tab first."""
+        size = {"width": width, "height": height}
+        context = self._browser.new_context(viewport=size, color_scheme=theme, **options)
+        self._stack.callback(context.close)
+        if self._token is not None:
+            context.request.post(
+                f"{self.shop.url}login", form={"token": TOKEN}, headers={"origin": self.shop.url}
+            )
+        page = context.new_page()
+        page.set_default_timeout(TIMEOUT_MS)
+        before_load(page)
+        page.goto(self.shop.url)
+        return page
+
+
+def row(page, name):
+    return page.locator("#rows tr", has_text=name)

@@ -1,0 +1,268 @@
+"""A stop, a cordon and shards, in the status, on the page and in the metrics."""
+
+import json
+import pickle  # noqa: TID251 - only the test's own pickles are loaded
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+
+from barnacle_trio import Shards
+from barnacle_trio._node.node import runtime_of
+from barnacle_trio._status.render import MessageRates, page_snapshot, render_text
+from barnacle_trio.testing import open_memory_nodes
+from tests.lab.simulation import open_simulation
+from tests.support.few_shards import few_shards
+
+FEEDS = Shards("feeds", str)
+KEYS = [f"feed-{number}" for number in range(40)]
+
+
+@pytest.fixture(autouse=True)
+def _few_shards():
+    with few_shards(16):
+        yield
+
+
+def text_of(node):
+    """Render the status as a command does, after its journey as JSON."""
+    return render_text(json.loads(runtime_of(node).view.encoded(1_000_000)))
+
+
+def measure(node, name, **labels):
+    """Return the sum of a metric's samples that have these labels."""
+    [metric] = (m for m in runtime_of(node).node_metrics.measure() if m.prometheus_name == name)
+    return sum(value for found, value in metric.samples if labels.items() <= found.items())
+
+
+def level(process):
+    return process.node.status().headline.level
+
+
+# -- A stopped node --------------------------------------------------------------------------------
+
+
+async def run_singleton(process):
+    await process.node.run_singleton("reports", trio.sleep_forever)
+
+
+async def wait_for_lock(process):
+    await trio.sleep(30)
+    async with process.node.lock("invoices"):
+        await trio.sleep_forever()
+
+
+async def poll(_key):
+    await trio.sleep_forever()
+
+
+async def run_feeds(process, task=poll, keys=KEYS):
+    await process.node.run_sharded(FEEDS, task, keys)
+
+
+@pytest.mark.parametrize("program", [run_singleton, wait_for_lock, run_feeds])
+async def test_stopped_node_names_the_missing_nodes_and_the_remedy(autojump_clock, program):
+    async with open_simulation(program, "abc") as cluster:
+        node = cluster["c"].node
+        await trio.sleep(5)
+        cluster.network.split("c", "ab")
+        await trio.sleep(60)
+
+        status = node.status()
+        assert status.stopped.missing == ("a@memory", "b@memory")
+        assert (status.stopped.connected, status.stopped.counted) == (1, 3)
+        assert status.headline.text.endswith("; locks, singletons and shards are stopped here")
+        assert pickle.loads(pickle.dumps(status)).stopped == status.stopped  # noqa: S301
+        for words in ("misses a@memory, b@memory", "return", "discovery drops them", "restarts"):
+            assert words in text_of(node)
+        assert [measure(p.node, "barnacle_stopped") for p in cluster.living] == [0, 0, 1]
+
+        cluster.network.heal_all()
+        await trio.sleep(120)
+        assert (node.status().stopped, level(cluster["c"])) == (None, "whole")
+        assert measure(node, "barnacle_stopped") == 0
+
+
+async def test_stopped_node_that_wants_nothing_shows_nothing(autojump_clock):
+    async with open_simulation(None, "abc") as cluster:
+        node = cluster["c"].node
+        await trio.sleep(5)
+        cluster.network.split("c", "ab")
+        await trio.sleep(60)
+
+        assert runtime_of(node).cluster.quorum.is_stopped
+        assert node.status().stopped is None
+        assert "are stopped" not in text_of(node)
+        assert measure(node, "barnacle_stopped") == 0
+
+
+# -- A cordon --------------------------------------------------------------------------------------
+
+
+async def test_cordon_is_shown_but_is_not_a_problem(autojump_clock):
+    async with open_simulation(run_feeds, "ab") as cluster:
+        node = cluster["a"].node
+        await trio.sleep(5)
+        await node.cordon()
+        await trio.sleep(100)
+
+        status = node.status()
+        assert status.node.cordoned
+        assert status.headline.level == "whole"
+        assert status.headline.text == "The other node is up; this node is cordoned"
+        assert status.shards[0].workers == {"b@memory": 16}
+        assert measure(node, "barnacle_cordoned") == 1
+
+        await node.uncordon()
+        assert "cordoned" not in text_of(node)
+        assert measure(node, "barnacle_cordoned") == 0
+
+
+async def test_shards_are_unowned_if_all_workers_are_cordoned(autojump_clock):
+    async with open_simulation(run_feeds, "a") as cluster:
+        node = cluster["a"].node
+        await trio.sleep(5)
+        await node.cordon()
+
+        assert level(cluster["a"]) == "needs_you"
+        assert "feeds: no worker is in service" in text_of(node)
+        assert measure(node, "barnacle_shards", state="unowned") == 16
+
+
+# -- Shards ----------------------------------------------------------------------------------------
+
+
+async def test_shares_and_open_keys(autojump_clock):
+    async with open_simulation(run_feeds, "ab") as cluster:
+        await trio.sleep(15)
+        nodes = [process.node for process in cluster.living]
+        one, other = (node.status().shards[0] for node in nodes)
+
+        assert one.workers == other.workers == {"a@memory": one.owned, "b@memory": other.owned}
+        assert (one.owned + other.owned, one.open_keys + other.open_keys) == (16, len(KEYS))
+        assert (
+            f"shards    feeds: {one.owned} owned here, {one.open_keys} open keys\n"
+            f"shards    feeds: a@memory has {one.owned}, b@memory has {other.owned}\n"
+        ) in text_of(nodes[0])
+        assert measure(nodes[0], "barnacle_shards", shards="feeds", state="owned") == one.owned
+        assert measure(nodes[0], "barnacle_shards_open_keys", shards="feeds") == one.open_keys
+
+
+async def test_rolling_deployment_is_healthy_throughout(autojump_clock):
+    async def poll_with_slow_cleanup(_key):
+        try:
+            await trio.sleep_forever()
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.sleep(5)
+
+    moving = []
+
+    async def watch():
+        while True:
+            await trio.sleep(0.5)
+            for process in cluster.living:
+                status = process.node.status()
+                assert not [finding for finding in status.headline.findings if not finding.peer]
+                assert status.stopped is None
+                assert not any(info.unowned for info in status.shards)
+                moving.extend(info.acquiring for info in status.shards)
+
+    program = partial(run_feeds, task=poll_with_slow_cleanup)
+    async with (
+        open_simulation(program, "ab", discovery="registry") as cluster,
+        trio.open_nursery() as nursery,
+    ):
+        await trio.sleep(10)
+        nursery.start_soon(watch)
+        for old, new in ("ac", "bd"):
+            await cluster.start(new)
+            await trio.sleep(8)
+            await cluster[old].drain()
+        await trio.sleep(90)
+        assert {level(process) for process in cluster.living} == {"whole"}
+        nursery.cancel_scope.cancel()
+    assert any(moving)
+
+
+async def test_key_that_holds_up_a_hand_over_is_named(autojump_clock):
+    async def stubborn(_key):
+        with trio.CancelScope(shield=True):
+            await trio.sleep(100)
+        await trio.sleep_forever()
+
+    async with open_simulation(partial(run_feeds, task=stubborn), "a") as cluster:
+        await trio.sleep(5)
+        await cluster.start("b")
+        await trio.sleep(15)
+        old, new = (process.node for process in cluster.living)
+        assert "has held up a hand-over for" in text_of(old)
+        assert "moving here" in text_of(new)
+        assert {level(process) for process in cluster.living} == {"whole"}
+
+        await trio.sleep(30)
+        assert old.status().headline.text == "A key holds up a hand-over"
+        assert "warning   feeds: the key 'feed-" in text_of(old)
+        assert measure(old, "barnacle_shards_hand_over_delay_seconds") > 30
+        assert new.status().headline.text == "Shards have no owner"
+        assert measure(new, "barnacle_shards", state="unowned") > 0
+
+        await trio.sleep(60)
+        assert {level(process) for process in cluster.living} == {"whole"}
+
+
+async def test_crash_loop_is_shown_with_its_key_cut_and_escaped(autojump_clock):
+    key = "\x1b[2J\nsecret" + "x" * 200
+
+    async def crash(_key):
+        raise KeyError("a password")
+
+    async with open_simulation(partial(run_feeds, task=crash, keys=[key]), "a") as cluster:
+        node = cluster["a"].node
+        await trio.sleep(100)
+
+        assert node.status().headline.text == "A key keeps crashing"
+        text = text_of(node)
+        assert r"the key '\x1b[2J\nsecret" in text
+        assert "raised KeyError" in text
+        assert not any(part in text for part in ("\x1b", "x" * 100, "password"))
+        assert measure(node, "barnacle_shards_crashing_keys") == 1
+        assert measure(node, "barnacle_shards_crashes_total") >= 3
+        assert "secret" not in repr(runtime_of(node).node_metrics.measure())
+
+
+async def test_failed_exit_is_a_problem_for_five_minutes(autojump_clock):
+    @asynccontextmanager
+    async def open_feed(_key):
+        yield
+        raise OSError("the disk is full")
+
+    async def program(process):
+        feeds = FEEDS.implement(open_feed, keys=KEYS)
+        async with runtime_of(process.node).shards.attach(FEEDS, feeds):
+            await trio.sleep_forever()
+
+    async with open_simulation(program, "a") as cluster:
+        node = cluster["a"].node
+        await trio.sleep(5)
+        await cluster.start("b")
+        await trio.sleep(15)
+        assert node.status().headline.text == "The exit of a key has failed"
+        assert "raised OSError" in text_of(node)
+
+        await trio.sleep(300)
+        assert level(cluster["a"]) == "whole"
+        count = measure(node, "barnacle_shards_failed_exits_total")
+        assert count > 1
+        assert f"{count} failed exits" in text_of(node)
+
+
+async def test_status_of_a_node_of_version_2_is_rendered(autojump_clock):
+    async with open_memory_nodes("a@memory") as (node,):
+        status = node.status().as_json()
+    expected = render_text(status)
+
+    del status["stopped"], status["shards"], status["crashing_tasks"], status["node"]["cordoned"]
+    assert render_text(status, all_peers=True) == expected
+    assert page_snapshot(status, MessageRates())["shards"] == []
