@@ -126,7 +126,7 @@ def test_result_of_an_action_ends_with_its_state(cluster):
     expect(result).to_be_hidden()
 
 
-def confirm_drain(page):
+def prepare_drain(page):
     page.click("#drain")
     page.fill("#typed-name", "shop")
     return page.locator("#confirm-drain")
@@ -134,7 +134,7 @@ def confirm_drain(page):
 
 def test_dialog_does_not_outlive_the_incarnation(cluster):
     page = cluster.open(SHOP, control=True)
-    confirm_drain(page)
+    prepare_drain(page)
     restart(cluster)
     expect(page.locator("#drain-dialog")).to_be_hidden()
     expect(page.locator("#drain")).to_be_enabled()
@@ -143,7 +143,7 @@ def test_dialog_does_not_outlive_the_incarnation(cluster):
 
 def test_drain_that_waited_for_a_frozen_node_is_refused(cluster):
     page = cluster.open(SHOP, control=True)
-    button = confirm_drain(page)
+    button = prepare_drain(page)
     cluster.shop.process.send_signal(signal.SIGSTOP)
     with page.expect_response("**/actions") as response:
         button.click()

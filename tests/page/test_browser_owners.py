@@ -23,7 +23,7 @@ def test_stopped_node_says_what_it_waits_for(cluster):
 
     others.process.send_signal(signal.SIGSTOP)
     expect(page.locator("#headline")).to_contain_text("locks, singletons and shards are stopped")
-    expect(page.locator("#findings")).to_contain_text(f"misses {CART}, {MAIL}")
+    expect(page.locator("#findings")).to_contain_text(f"missing: {CART}, {MAIL}")
     expect(page.locator("#findings")).to_contain_text("when they return")
 
     others.process.send_signal(signal.SIGCONT)

@@ -74,7 +74,7 @@ async def test_stopped_node_names_the_missing_nodes_and_the_remedy(autojump_cloc
         assert (status.stopped.connected, status.stopped.counted) == (1, 3)
         assert status.headline.text.endswith("; locks, singletons and shards are stopped here")
         assert pickle.loads(pickle.dumps(status)).stopped == status.stopped  # noqa: S301
-        for words in ("misses a@memory, b@memory", "return", "discovery drops them", "restarts"):
+        for words in ("missing: a@memory, b@memory", "return", "discovery drops them", "restarts"):
             assert words in text_of(node)
         assert [measure(p.node, "barnacle_stopped") for p in cluster.living] == [0, 0, 1]
 
@@ -149,6 +149,7 @@ async def test_shares_and_open_keys(autojump_clock):
         assert measure(nodes[0], "barnacle_shards_open_keys", shards="feeds") == one.open_keys
 
 
+@pytest.mark.slow
 async def test_rolling_deployment_is_healthy_throughout(autojump_clock):
     async def poll_with_slow_cleanup(_key):
         try:
@@ -232,6 +233,7 @@ async def test_crash_loop_is_shown_with_its_key_cut_and_escaped(autojump_clock):
         assert "secret" not in repr(runtime_of(node).node_metrics.measure())
 
 
+@pytest.mark.slow
 async def test_failed_exit_is_a_problem_for_five_minutes(autojump_clock):
     @asynccontextmanager
     async def open_feed(_key):
@@ -239,9 +241,7 @@ async def test_failed_exit_is_a_problem_for_five_minutes(autojump_clock):
         raise OSError("the disk is full")
 
     async def program(process):
-        feeds = FEEDS.implement(open_feed, keys=KEYS)
-        async with runtime_of(process.node).shards.attach(FEEDS, feeds):
-            await trio.sleep_forever()
+        await process.node.serve(FEEDS.implement(open_feed, keys=KEYS))
 
     async with open_simulation(program, "a") as cluster:
         node = cluster["a"].node
