@@ -37,6 +37,8 @@ class Home(Protocol):
     blocks: dict[Block, None]
 
     @property
+    def is_held(self) -> bool: ...
+    @property
     def is_serving(self) -> bool: ...
     def is_in_use(self, key: Any) -> bool: ...
     def start_task(self, function: Callable[..., Any], *args: Any, name: str) -> None: ...
@@ -63,6 +65,7 @@ class Block:
     def was_entered(self) -> bool:
         return self._request_exit is not None
 
+    @trio.lowlevel.enable_ki_protection
     def opened(self, state: Any, request_exit: Callable[[], object]) -> None:
         self._request_exit = request_exit
         if self.is_closing:  # The entry has ended before its cancellation could reach it.
@@ -73,6 +76,7 @@ class Block:
         self.table.entries[self.key] = (self.shard.index, state)
         self.table.block_opened(self)
 
+    @trio.lowlevel.enable_ki_protection
     def ending(self) -> None:
         if self.is_open:
             self._hide()
@@ -295,12 +299,13 @@ class BlockTable:
         previous, self._listed = self._listed, dict(listed)
         self._has_list = True
         for index in previous.keys() | listed.keys():
-            if self._shards[index].is_serving or self._shards[index].blocks:
+            if self._shards[index].is_held:
                 for key in listed[index].symmetric_difference(previous.get(index, ())):
                     self._check_later(index, key)
 
     # -- The timer ---------------------------------------------------------------------------------
 
+    @trio.lowlevel.enable_ki_protection
     async def run_timer(self) -> NoReturn:
         """Close idle keys, and open listed ones."""
         while True:

@@ -1,6 +1,7 @@
 """A worker's side of one `Shards`: which shards it wants, and where it sends the other calls."""
 
 import logging
+import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
@@ -17,7 +18,6 @@ from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.peers import PeerTable
 from barnacle_trio._beam.owners.cluster import ClusterServices
-from barnacle_trio._beam.owners.lock_protocol import term_key
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._calls.jobs.protocol import SCOPE
@@ -36,6 +36,9 @@ from .view import ShardView, shards_group
 logger = logging.getLogger("barnacle_trio.node")
 
 LOCK_TAG = Atom("barnacle_shard")
+EXITS_PER_PASS = 1000  # of the event loop, in a hand-over
+# Seconds between two calls that try another worker, while this node waits for their shard in vain.
+DETOUR_INTERVAL = 2.0
 
 
 class Host(Protocol):
@@ -77,6 +80,7 @@ class ShardOwner:
         self._log = RateLimitedLogger(logger)
         self._servers = 0
         self._held = 0
+        self._keys_to_close = 0  # in the shards that are in `pace_hand_over`
         self._has_started = False  # It has met its peers, so it knows which shards it wants.
         self._is_member = False
         self._is_running = False
@@ -157,24 +161,33 @@ class ShardOwner:
             return False
 
         chosen = self.view.chosen(shard.index)
-        holder = self._other_holder(shard.index)
+        holder = self._other_holder(shard)
         # A holder that is giving the shard up may be waiting for the caller of a nested call.
-        if holder is not None and ticket.callers and not ticket.is_stream:
+        if holder in self._host.peers and ticket.callers and not ticket.is_stream:
             ticket.on_redirect(holder)
-        elif chosen == self._host.name:
-            return False
-        else:
+        elif chosen != self._host.name:
             ticket.on_redirect(holder if holder in self.view.workers else chosen)
+        elif holder is None and (witness := self._find_witness(shard)) is not None:
+            ticket.on_redirect(witness)
+        else:
+            return False
         return True
 
-    def _holder(self, index: int) -> NodeName | None:
-        """Return the node to which this node has granted a shard's lock."""
-        lock = self._host.cluster.locks.server._locks.get(term_key(self._lock_name(index)))
-        return None if lock is None else NodeName(next(iter(lock.owners)).node.name)
+    def _other_holder(self, shard: Shard) -> NodeName | None:
+        holder = self._host.cluster.locks.holder(self._lock_name(shard.index))
+        return None if holder == self._host.name else holder
 
-    def _other_holder(self, index: int) -> NodeName | None:
-        holder = self._holder(index)
-        return holder if holder in self._host.peers else None
+    def _find_witness(self, shard: Shard) -> NodeName | None:
+        """Now and then, return a worker that may know why this node does not get a shard.
+
+        A holder that this node cannot reach does not see it either, and so keeps the shard.
+        """
+        now = trio.current_time()
+        if now < max(shard.changed_at, shard.last_detour_at) + DETOUR_INTERVAL:
+            return None
+        shard.last_detour_at = now
+        others = [worker for worker in self.view.workers if worker != self._host.name]
+        return random.choice(others) if others else None
 
     def explain_wait(self, ticket: Ticket) -> str | None:
         """Return why a call's key has no owner, or None if the call only waits for its key."""
@@ -182,14 +195,14 @@ class ShardOwner:
         local = self._host.name
         if shard.is_serving:
             return None
-        if shard.stage is not Stage.ABSENT:
+        if shard.is_held:
             keys = shard.blocking_keys()
             blocker = f", and waits for the key {safe_repr(keys[0])}" if keys else ""
             return f"{local} is handing it over{blocker}"
         if (stop := self._host.cluster.quorum.stop) is not None:
             return f"{local} is stopped: {stop.reason}"
-        holder = self._holder(shard.index)
-        if holder is None or holder == local:
+        holder = self._other_holder(shard)
+        if holder is None:
             return f"{local} is waiting for its peers to grant the lock"
         if holder in self._host.peers:
             return f"{holder} has not handed it over yet"
@@ -276,7 +289,7 @@ class ShardOwner:
             if shard.is_wanted and not shard.has_task:
                 shard.has_task = True
                 self._host.nursery.start_soon(shard.run, name=f"hold a shard of {self.shards.name}")
-            if shard.stage is Stage.ABSENT:
+            if not shard.is_held:
                 shard.readmit_waiting()
 
     def _lock_name(self, index: int) -> Any:
@@ -302,6 +315,17 @@ class ShardOwner:
                 for callback in tuple(self.release_callbacks):
                     callback()
 
+    async def pace_hand_over(self, keys: int) -> None:
+        """Delay a shard with so many open keys, so that all exits together block no other task."""
+        passes = self._keys_to_close // EXITS_PER_PASS if keys else 0
+        self._keys_to_close += keys
+        try:
+            await trio.lowlevel.checkpoint()
+            for _ in range(passes):
+                await trio.lowlevel.checkpoint()
+        finally:
+            self._keys_to_close -= keys
+
     @property
     def grace_deadline(self) -> float:
         """When the grace period of a drain or a cordon ends. It is infinite without one."""
@@ -326,7 +350,7 @@ class ShardOwner:
     # -- The status --------------------------------------------------------------------------------
 
     def snapshot(self) -> ShardsSnapshot:
-        absent = [shard for shard in self.by_index if shard.stage is Stage.ABSENT]
+        absent = [shard for shard in self.by_index if not shard.is_held]
         acquiring = [shard for shard in absent if shard.is_wanted]
         releasing = [
             shard for shard in self.by_index if shard.stage in (Stage.FINISHING, Stage.CLOSING)

@@ -94,6 +94,7 @@ class ShardService:
                 stack.enter_context(open_keys._served_by(owner, table.entries))
             yield owner
 
+    @trio.lowlevel.enable_ki_protection
     async def run_sharded(
         self,
         shards: Shards[Any],

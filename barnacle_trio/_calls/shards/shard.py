@@ -43,6 +43,7 @@ class Worker(Protocol):
     def hold_lock(self, index: int) -> AbstractAsyncContextManager[object]: ...
     def holding(self) -> AbstractContextManager[None]: ...
     def redirect(self, shard: Shard, ticket: Ticket) -> bool: ...
+    async def pace_hand_over(self, keys: int) -> None: ...
     def report_loss(self, error: BaseException) -> None: ...
     def report_overdue(self, key: Any) -> None: ...
 
@@ -56,6 +57,7 @@ class Shard:
         self.is_wanted = False
         self.has_task = False
         self.changed_at = 0.0  # when the acquisition or the hand-over began
+        self.last_detour_at = -math.inf  # See `ShardOwner._find_witness`.
         self.pins: dict[Pin, None] = {}
         self.blocks: dict[Block, None] = {}
 
@@ -67,6 +69,10 @@ class Shard:
         self._nursery: trio.Nursery
         self._abort_scope: trio.CancelScope | None = None
         self._sleeper: trio.CancelScope | None = None
+
+    @property
+    def is_held(self) -> bool:
+        return self.stage is not Stage.ABSENT
 
     @property
     def is_serving(self) -> bool:
@@ -91,12 +97,12 @@ class Shard:
                 queue = self._queues[ticket.key] = KeyQueue(self._worker.concurrency)
             queue.add(ticket)
             self._advance(ticket.key, queue)
-        elif self.stage is not Stage.ABSENT or not self._worker.redirect(self, ticket):
+        elif self.is_held or not self._worker.redirect(self, ticket):
             self._waiting[ticket] = None
 
     def release(self, ticket: Ticket) -> None:
         self._running.pop(ticket, None)
-        if self.stage is not Stage.SERVING:
+        if not self.is_serving:
             self._waiting.pop(ticket, None)
             self.wake()
         if (queue := self._queues.get(ticket.key)) is not None:
@@ -105,7 +111,7 @@ class Shard:
 
     def unpin(self, pin: Pin) -> None:
         self.pins.pop(pin, None)
-        if self.stage is not Stage.SERVING:
+        if not self.is_serving:
             self.wake()
 
     def readmit_waiting(self) -> None:
@@ -198,14 +204,14 @@ class Shard:
             if entry_failure is not None:
                 self._fail_waiting(queue, entry_failure)
             self._advance_key(block.key)
-        if self.stage is not Stage.SERVING:
+        if not self.is_serving:
             self.wake()
 
     # -- Ownership ---------------------------------------------------------------------------------
 
     def set_wanted(self, is_wanted: bool) -> None:
         was_wanted, self.is_wanted = self.is_wanted, is_wanted
-        if self.stage is Stage.ABSENT:
+        if not self.is_held:
             if is_wanted and not was_wanted:
                 self.changed_at = trio.current_time()
             elif not is_wanted:
@@ -217,7 +223,7 @@ class Shard:
         """Give up the shard without a hand-over."""
         if self._abort_scope is not None:
             self._abort_scope.cancel(reason)
-        if self.stage is not Stage.ABSENT:
+        if self.is_held:
             self._cancel_everything(reason)
 
     def wake(self) -> None:
@@ -273,7 +279,7 @@ class Shard:
                 table.shard_started(self.index)
             self.readmit_waiting()
             await self._wait(lambda: not self.is_wanted)
-            await trio.lowlevel.checkpoint_if_cancelled()
+            await self._worker.pace_hand_over(len(self.blocks))
             await self._finish_calls()
             await trio.lowlevel.checkpoint_if_cancelled()
 
@@ -320,7 +326,7 @@ class Shard:
     def _report_blocker(self) -> None:
         """Log a key for which a hand-over stops waiting."""
         was_aborted = self._abort_scope is not None and self._abort_scope.cancel_called
-        if self.stage is not Stage.SERVING and not was_aborted and (keys := self.blocking_keys()):
+        if not self.is_serving and not was_aborted and (keys := self.blocking_keys()):
             self._worker.report_overdue(keys[0])
 
     def _begin(self, stage: Stage) -> None:

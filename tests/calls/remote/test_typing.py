@@ -11,7 +11,11 @@ import pytest
 from tests.support.process import ROOT
 from tests.support.programs import skip_unless_ci
 
-PROGRAMS = [Path(__file__).with_name("typed_program.py"), ROOT / "tests/project/variance.py"]
+PROGRAMS = [
+    Path(__file__).with_name("typed_program.py"),
+    ROOT / "tests/calls/shards/typed_shards.py",
+    ROOT / "tests/project/variance.py",
+]
 OPTIONS = {
     "mypy": ["--strict", "--follow-imports=silent", "--cache-dir=cache"],
     "basedpyright": ["--level=error", f"--pythonpath={sys.executable}"],

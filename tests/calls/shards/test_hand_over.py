@@ -2,11 +2,13 @@
 
 import signal
 from contextlib import asynccontextmanager
+from itertools import pairwise
 
 import pytest
 import trio
 
 from barnacle_trio import ProcessDown, current_node, remote
+from barnacle_trio._calls.shards import owner
 from tests.calls.shards.owners import (
     TENANTS,
     A,
@@ -175,12 +177,15 @@ async def test_hanging_entry_is_cancelled_and_its_call_moves(autojump_clock):
 
 
 async def test_stream_ends_as_its_key_moves(autojump_clock):
-    async with open_pair(Journal().block, serving=1) as (_nursery, a, b, serve):
-        async with a.stream(watch, key_of(B, [A, B])) as items, taking(0):
+    async with (
+        open_pair(Journal().block, serving=1) as (_nursery, a, b, serve),
+        a.stream(watch, key_of(B, [A, B])) as items,
+        taking(0),
+    ):
+        await anext(items)
+        await serve(b)
+        with pytest.raises(ProcessDown):
             await anext(items)
-            await serve(b)
-            with pytest.raises(ProcessDown):
-                await anext(items)
 
 
 @pytest.mark.parametrize("method", ["drain", "cordon"])
@@ -202,7 +207,7 @@ async def test_keys_that_call_each_others_shards_finish_without_the_deadline(
             calls.start_soon(call, b, two, near[one])
             await trio.sleep(1)
             await getattr(a, method)(60)
-    assert len(results) == 2
+        assert len(results) == 2
 
 
 async def test_steady_nested_calls_do_not_hold_up_a_shard(autojump_clock):
@@ -291,16 +296,48 @@ async def test_drain_on_signal_runs_the_exits(autojump_clock):
             await block.start(a.serve, TENANTS.implement(slow_exit(journal, 3)), work)
             await a.run(work, "acme")
             signal.raise_signal(signal.SIGTERM)
-    assert journal.steps() == [("enter", A), ("exit", A)]
+        assert journal.steps() == [("enter", A), ("exit", A)]
 
 
 async def test_cancelled_server_cancels_its_blocks_and_frees_its_shards(autojump_clock):
     journal = Journal()
     key = key_of(B, [A, B])
-    async with open_pair(journal.block, serving=1) as (_nursery, a, b, _serve):
+    async with open_pair(journal.block, serving=1) as (_nursery, _a, b, _serve):
         with trio.move_on_after(2):
             await b.serve(TENANTS.implement(journal.block, keys=[key]), work)
         async with taking(0):
             assert await b.run(work, key) == A
         assert journal.steps() == [("enter", B), ("cancelled", B), ("enter", A)]
         assert not b._runtime.shard_owners
+
+
+async def test_exits_of_many_keys_let_other_tasks_run(autojump_clock, monkeypatch):
+    monkeypatch.setattr(owner, "EXITS_PER_PASS", 20)
+    journal = Journal()
+    states = TENANTS.implement(journal.block, keys=map(str, range(320)))
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, states)
+        await trio.sleep(1)
+        nursery.start_soon(a.cordon)
+        sizes = [len(journal)]
+        while sizes[-1] < 640:
+            await trio.lowlevel.checkpoint()
+            sizes.append(len(journal))
+    assert max(after - before for before, after in pairwise(sizes)) < 100
+
+
+async def test_lost_shard_cancels_its_call_and_skips_the_exit(autojump_clock, caplog):
+    journal = Journal()
+    key = key_of(A, [A, B])
+    async with open_pair(journal.block, serving=2) as (nursery, a, b, _serve):
+        nursery.start_soon(expect_cancellation, b, key, 1000, 3)
+        await trio.sleep(1)
+        a._runtime.cluster.check(frozen_for=60)
+        await trio.sleep(0.1)
+        assert journal.steps() == [("enter", A), ("cancelled", A)]
+
+        async with taking(3):
+            assert await a.run(work, key) == A
+        assert journal.steps()[2:] == [("enter", A)]
+    assert caplog.text.count("has lost shards of 'tenants'") <= 2
+    assert "has lost shards of 'tenants'" in caplog.text

@@ -1,6 +1,6 @@
 """The declaration of shards, the types of keys, and the shard and the worker of each key."""
 
-import pickle
+import pickle  # noqa: TID251 - this test makes its own data
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -112,7 +112,7 @@ def test_invalid_concurrency_is_refused():
 
 def test_shards_survive_pickling():
     shards = Shards("rooms", tuple[str, int], concurrency=3)
-    copy = pickle.loads(pickle.dumps(shards))
+    copy = pickle.loads(pickle.dumps(shards))  # noqa: S301
 
     assert copy == shards != Shards("rooms", tuple[str, int])
     assert repr(copy) == "Shards('rooms', tuple[str, int], concurrency=3)"

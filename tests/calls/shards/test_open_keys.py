@@ -384,7 +384,7 @@ async def test_function_that_returns_no_context_manager_fails_the_call(autojump_
             await a.run(work, "acme")
 
 
-@pytest.mark.parametrize("wrap", [partial, lambda block: lambda key: block(key)])  # noqa: PLW0108
+@pytest.mark.parametrize("wrap", [partial, lambda block: lambda key: block(key)])
 async def test_wrapped_async_block_runs_in_the_loop(wrap, autojump_clock):
     journal = Journal()
     async with open_mesh(A) as (nursery, a):

@@ -129,7 +129,7 @@ async def test_task_restarts_and_cleans_up_before_it_moves(is_lambda):
             await asyncio.sleep(0.02)
             steps.put_nowait(("end", current_node().name))
 
-    task = (lambda key: poll(key)) if is_lambda else poll  # noqa: PLW0108
+    task = (lambda key: poll(key)) if is_lambda else poll
     async with open_memory_nodes(A, B) as (a, b):
         await a.connect(B)
         async with running(a.run_sharded(TENANTS, task, keys)):

@@ -106,7 +106,7 @@ async def test_list_is_polled_and_its_failure_changes_nothing(kind, autojump_clo
     async def list_async():
         return list_plain()
 
-    keys = {"async": list_async, "plain": list_plain, "lambda": lambda: list_async()}[kind]  # noqa: PLW0108
+    keys = {"async": list_async, "plain": list_plain, "lambda": lambda: list_async()}[kind]
     async with open_mesh(A) as (nursery, a):
         await nursery.start(a.run_sharded, TENANTS, pollers.poll, keys)
         await trio.sleep(2)
