@@ -10,13 +10,9 @@ from barnacle_trio._base.names import NodeName
 class IncompleteError(BarnacleError):
     """`Node.run_all` lacks the result of at least one worker. The others have run the function.
 
-    - ``results``: the result of each worker that has returned one, by node name.
-    - ``errors``: an exception for each other node, by node name. It is what `Node.run` would raise,
-      or a `PeerUnreachable` if the node may be a worker, but could not be called.
-
     If this leaves a served function, its caller gets a `RemoteError` with the same message, but
-    neither of the dicts. That also holds if ``raises`` lists this class: the caller then gets an
-    `IncompleteError` whose dicts are empty.
+    without `results` and `errors`. If ``raises`` lists this class, the caller gets an
+    `IncompleteError` in which both are empty.
     """
 
     def __init__(
@@ -33,8 +29,15 @@ class IncompleteError(BarnacleError):
 
     @property
     def results(self) -> dict[NodeName, Any]:
+        """The result of each worker that has returned one, by node name."""
         return getattr(self, "_barnacle_results", {})
 
     @property
     def errors(self) -> dict[NodeName, Exception]:
+        """An exception for each other node, by node name.
+
+        It is what `Node.run` would raise, or a `PeerUnreachable` if the node may be a worker, but
+        could not be called. A `DiscoveryError` under the caller's own name means that it knows no
+        peer, because discovery has never worked.
+        """
         return getattr(self, "_barnacle_errors", {})

@@ -31,9 +31,8 @@ runs = Counter()  # By the tag of a call, and the node.
 
 
 @pytest.fixture(autouse=True)
-def _few_shards(monkeypatch):
+def _few_shards():
     runs.clear()
-    monkeypatch.setattr(covering, "SHARD_COUNT", 16)
     with few_shards(16):
         yield
 
