@@ -17,6 +17,7 @@ a call's caller    `routes.py` keeps the calls for a key in order, and finds the
                    `dispatcher.py` and `submitter.py` send them there, with `protocol.py`
 a call's worker    `worker.py` gets its ticket, or redirects it; `holders.py` finds a call that
                    waits for its own caller, and `introductions.py` dials the workers that it names
+all shards         `covering.py` (caller) and `pins.py` (worker) pin them for ``run_all``
 the status         `snapshot.py`
 =================  ================================================================================
 """
