@@ -1,7 +1,7 @@
 """A starting node waits for its first barnacle, within limits. All nodes are in memory."""
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import partial
 
 import pytest
@@ -14,6 +14,7 @@ from barnacle_trio import (
     EncodeError,
     GlobalName,
     MissedMessages,
+    PeerUnreachable,
     ProcessDown,
     RemoteError,
     aio,
@@ -56,6 +57,11 @@ async def hang(_local):
 async def is_free(node):
     async with node.lock("migrate", wait=False) as held:
         return held
+
+
+async def try_even_if_stopped(node):
+    with suppress(PeerUnreachable):
+        await is_free(node)
 
 
 async def seconds_for(function, *args):
@@ -237,7 +243,7 @@ async def test_waiting_locks_keep_their_order(autojump_clock, new):
             order.append(number)
 
     order = []
-    async with open_barnacle(hang, new), trio.open_nursery() as nursery:
+    async with open_barnacle(slow([], 5), new), trio.open_nursery() as nursery:
         for number in range(20):
             nursery.start_soon(take, number)
             await trio.sleep(0.01)
@@ -296,7 +302,7 @@ async def test_brief_operation_hurries_delayed_dials(autojump_clock, new):
 async def test_delayed_dials_get_their_full_time(autojump_clock, new):
     async with open_barnacle(epmd(MANY), hanging_dials(new, [])):
         await trio.sleep(2.5)
-        assert await seconds_for(is_free, new) == 0.5
+        assert await seconds_for(try_even_if_stopped, new) == 0.5
 
 
 async def test_dials_are_delayed_again_after_the_join(autojump_clock, new):
@@ -561,7 +567,7 @@ def announcing(strategy):
     [
         (epmd(["refuses@host"]), 0),
         (slow([DEAD], 1), 3),
-        (slow([DEAD], 9), 10),
+        (slow([DEAD], 9), 11),  # The join ends after 10 s, but a lock waits for the dial.
         (hang, 10),
         (failing(DiscoveryError("down")), 0.5),
         (failing(ValueError("a bug")), 0.5),
@@ -571,8 +577,8 @@ def announcing(strategy):
 )
 async def test_length_of_the_wait(autojump_clock, new, strategy, seconds):
     async with open_barnacle(strategy, new, discovery_timeout=60):
-        assert await seconds_for(is_free, new) == seconds
-        assert await seconds_for(is_free, new) == 0
+        assert await seconds_for(try_even_if_stopped, new) == seconds
+        assert await seconds_for(try_even_if_stopped, new) == 0
 
 
 @pytest.mark.parametrize("earlier_call", ["drain", "run_once"])

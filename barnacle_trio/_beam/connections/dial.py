@@ -195,10 +195,15 @@ class Dialler:
         The attempt is cancelled when its last caller is cancelled, unless the peer already has our
         digest and so may consider this node connected.
         """
-        if not self._manager.settings.allowed(name):
-            raise HandshakeRefused(f"{name} is rejected by allow=")
+        try:
+            if not self._manager.settings.allowed(name):
+                raise HandshakeRefused(f"{name} is rejected by allow=")
+            if name not in self._peers:
+                check_host(name, InvalidHostError)
+        except BarnacleError as error:
+            self.on_failure(name, error)
+            raise
         if name not in self._peers:
-            check_host(name, InvalidHostError)
             await self._check_dial(name)
 
         while name not in self._peers:
@@ -222,6 +227,7 @@ class Dialler:
     async def try_port(self, name: NodeName) -> None:
         """Open a stream to a peer and close it again, so that `on_failure` hears of a refusal."""
         try:
+            check_host(name, InvalidHostError)
             with trio.move_on_after(self._connect_timeout):
                 stream, _location = await self._network.dial(name)
                 await trio.aclose_forcefully(stream)

@@ -18,6 +18,7 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.task_context import held_locks
 from barnacle_trio._base.user_code import calling_task
 from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._core.loop.joining import is_called_by_barnacle
 from barnacle_trio.etf import decode, encode
 from .asyncio_cleanup import cancel_once
 from .context import NodeContext
@@ -231,8 +232,13 @@ class Locks:
     async def _acquire(self, claim: Claim, *, wait: bool) -> bool:
         """Like `LockOwner.acquire`, but do not accept a lock that only looks free."""
         owner, quorum = claim.owner, self._quorum
+
+        def may_take() -> bool:
+            # A strategy would wait for its own result.
+            return quorum.may_take or (quorum.may_keep and is_called_by_barnacle())
+
         while not claim.is_held:  # noqa: ASYNC913 - `acquire` is a checkpoint
-            await quorum.wait_until(lambda: quorum.may_take or (quorum.is_stopped and not wait))
+            await quorum.wait_until(lambda: may_take() or (quorum.is_stopped and not wait))
             earlier_freezes = self._freezes
             granted_by = await owner.acquire(
                 lambda: self._voters,
@@ -240,13 +246,13 @@ class Locks:
                 wait=wait,
                 hidden=self._context.hidden,
                 slots=self._slots,
-                may_try=lambda: quorum.may_take,
+                may_try=may_take,
             )
-            if granted_by is None and not wait and (quorum.may_take or quorum.is_stopped):
+            if granted_by is None and not wait and (may_take() or quorum.is_stopped):
                 return False
 
             # The attempt also succeeds if the peers that have not granted the lock disconnect.
-            if owner.is_unanimous and quorum.may_take and self._freezes == earlier_freezes:
+            if owner.is_unanimous and may_take() and self._freezes == earlier_freezes:
                 self._check_client_has_peer(owner)
                 claim.is_held = True
             else:

@@ -13,7 +13,7 @@ from barnacle_trio._base.errors import HandshakeRefused, RemoteProtocolError
 from barnacle_trio._base.formatting import one_line
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import Connection
-from barnacle_trio._beam.connections.dial import Dialler, proves_exit
+from barnacle_trio._beam.connections.dial import Dialler, InvalidHostError, proves_exit
 from barnacle_trio._beam.connections.peers import ConnectionManager
 from barnacle_trio._beam.protocol.frames import Flag
 from barnacle_trio._core.loop.joining import Joining
@@ -99,6 +99,7 @@ class QuorumKeeper:
         self._has_met_peer = False
         self._awaits_discovery = False
         self._stopped_at: float | None = None
+        self._reported_state: tuple[bool, ...] = ()
         self._has_logged_stop = False
         self._needs = 0
         self._last_refusal_at = -math.inf
@@ -120,7 +121,7 @@ class QuorumKeeper:
             return None
         missing = tuple(sorted(self._quorum.missing))
         connected = len(self._quorum.connected)
-        awaits_discovery = self._awaits_discovery and not missing
+        awaits_discovery = self._awaits_discovery and self.may_keep
         return Stop(
             awaits_discovery, missing, connected, connected + len(missing), self._stopped_at
         )
@@ -242,7 +243,7 @@ class QuorumKeeper:
         # A listed node with another cookie, say, is not part of this cluster. A former peer that
         # refuses the handshake can still be an owner: its certificate may have expired.
         is_stranger = self._quorum.is_only_listed(name) and isinstance(
-            error, HandshakeRefused | RemoteProtocolError
+            error, HandshakeRefused | RemoteProtocolError | InvalidHostError
         )
         if proves_exit(error) or is_stranger:
             self._quorum.record_exit(name)
@@ -272,7 +273,6 @@ class QuorumKeeper:
     def _update(self, *, has_changed: bool = False) -> None:
         """Derive the state of this node from the quorum, and report any change."""
         now = trio.current_time()
-        before = (self.is_stopped, self.may_keep, self.may_take)
         self._quorum.advance(now)
 
         # A barnacle that a drain has ended will never answer, which does not make the node alone.
@@ -283,18 +283,20 @@ class QuorumKeeper:
         self.may_keep = self._quorum.may_keep
         self.may_take = self._quorum.may_take and not self._awaits_discovery
 
-        if self.may_keep and not (self._awaits_discovery and self._joining.has_ended):
+        # A joining node takes nothing anyway, and may not even have dialled its peers yet.
+        lacks_peers = not self.may_keep and not self._joining.is_active
+        if not (lacks_peers or (self._awaits_discovery and self._joining.has_ended)):
             self._stopped_at = None
         elif self._stopped_at is None:
             self._stopped_at = now
         self._log_change()
 
-        has_changed |= before != (self.is_stopped, self.may_keep, self.may_take)
-        if has_changed:
+        state = (self.is_stopped, self.may_keep, self.may_take, self.awaits_peers)
+        if has_changed or state != self._reported_state:
+            self._reported_state = state
+            self._waiters.unpark_all()
             for callback in tuple(self.change_callbacks):
                 callback()
-        if self._waiters and (has_changed or not self.awaits_peers):
-            self._waiters.unpark_all()
 
     def _log_change(self) -> None:
         if self._has_logged_stop and not self.is_stopped:

@@ -6,6 +6,7 @@ name alone excludes BEAM nodes and nodes of version 2.
 """
 
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -58,8 +59,8 @@ WARNING_INTERVAL = 60.0
 START_LOG_INTERVAL = 600.0
 # Seconds between attempts to register a server's name while its previous process still has it.
 SERVER_NAME_RETRY_DELAY = 0.1
-# A node that is refused the lock this often stands by, even if no other node has the name yet.
-REFUSALS_BEFORE_STANDBY = 7
+# Seconds after which a node that does not get the lock stands by, even if nobody has the name yet.
+STANDBY_DELAY = 1.0
 # After losing an owner, the first attempt waits only this fraction of `loss_detection_delay`.
 FIRST_DELAY_FRACTION = 0.25
 
@@ -145,6 +146,7 @@ class Singletons:
         """Alternate between standing by and running the job, until the job finishes here."""
         log = RateLimitedLogger(logger, interval=WARNING_INTERVAL)
         failures = 0
+        stand_by_at = math.inf
         while True:
             await self._joining.wait()
             if self._obstacle(at_least):
@@ -157,6 +159,7 @@ class Singletons:
             await trio.sleep(REGISTER_JITTER * random.random())
             await self._joining.wait()  # A sibling task may have started the barnacle meanwhile.
 
+            stand_by_at = min(stand_by_at, trio.current_time() + STANDBY_DELAY)
             outcome = await self._try_to_run(name, job, at_least, candidate)
             match outcome:
                 case _Finished(result):
@@ -170,7 +173,7 @@ class Singletons:
                     failures = 0
                 case _Outcome.LOCK_TAKEN | _Outcome.NAME_TAKEN:
                     is_name_taken = outcome is _Outcome.NAME_TAKEN
-                    if is_name_taken or failures >= REFUSALS_BEFORE_STANDBY:
+                    if is_name_taken or trio.current_time() >= stand_by_at:
                         on_standby()
                     if await self._stand_by(name, candidate, on_standby, is_refused=is_name_taken):
                         failures = 0

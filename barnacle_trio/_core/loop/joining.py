@@ -89,12 +89,12 @@ class Joining:
 
     def must_wait(self, queue: Sized = ()) -> bool:
         """Return whether the caller has to wait for the join, or for the operations in a queue."""
-        return (self.is_active or len(queue) > 0) and not _is_called_by_barnacle()
+        return (self.is_active or len(queue) > 0) and not is_called_by_barnacle()
 
     def may_overtake(self) -> bool:
         """Return whether the caller could overtake an operation that the join has delayed."""
         has_just_joined = trio.current_time() < self._queues_close_at < math.inf
-        return self.must_wait(self._queues) or (has_just_joined and not _is_called_by_barnacle())
+        return self.must_wait(self._queues) or (has_just_joined and not is_called_by_barnacle())
 
     async def wait(self) -> None:
         """Wait until the node has joined. If it is not joining, this is not a checkpoint."""
@@ -157,6 +157,6 @@ class Joining:
                 hurry()
 
 
-def _is_called_by_barnacle() -> bool:
+def is_called_by_barnacle() -> bool:
     """Return whether the caller is a strategy or a transport, which would wait for itself."""
     return TRANSPORT.get() is not None

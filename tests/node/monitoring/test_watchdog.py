@@ -342,3 +342,22 @@ def test_line_that_runs_the_loop_is_not_blamed(caplog, loop):
     else:
         asyncio.run(main(asyncio.to_thread))
     assert "a library or a lack of CPU time" in caplog.messages[-1]
+
+
+@pytest.mark.parametrize(
+    ("tick_times", "gap"),
+    [(range(1, 20), 1), ([1, 2, 18, 19], 16), (range(1, 90), 30)],
+    ids=["blocked", "frozen", "given up"],
+)
+def test_longest_gap_between_ticks(tick_times, gap, monkeypatch):
+    now = 0
+    monkeypatch.setattr(watchdog, "RealClock", mock.Mock(now=lambda: now))
+    monkeypatch.setattr(watchdog, "send_from_thread", mock.Mock())
+    monitor = watchdog.LoopMonitor("node@host", [])
+    for now in tick_times:
+        monitor.send_ticks(now)
+
+    now += 1
+    monitor.record_pass()
+    assert monitor.take_longest_gap() == gap
+    assert monitor.take_longest_gap() == 0

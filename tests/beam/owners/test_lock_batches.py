@@ -1,0 +1,87 @@
+"""The lock requests between Python nodes: their number, their validation, and older peers."""
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from barnacle_trio import Atom
+from barnacle_trio._beam.owners.lock_batches import MAX_BATCH_SIZE
+from barnacle_trio._beam.owners.lock_protocol import term_key
+from tests.beam.owners.test_locks import is_free, lock_counts
+from tests.beam.owners.test_stopped import A, B, open_mesh
+
+REQUEST = Atom("request")
+
+
+async def test_many_locks_take_few_messages(network, autojump_clock):
+    held = []
+
+    async def hold(number):
+        async with a.lock(number):
+            held.append(number)
+            await trio.sleep(10)
+
+    async with open_mesh(network) as (a, b, c):
+        async with trio.open_nursery() as nursery:
+            for number in range(600):
+                nursery.start_soon(hold, number)
+            await trio.sleep(0.1)
+            assert len(held) == 600
+            assert lock_counts(a, b, c) == [600, 600, 600]
+
+        await wait_all_tasks_blocked()
+        assert lock_counts(a, b, c) == [0, 0, 0]
+        assert sum(connection.sent_messages for connection in a._runtime.peers) < 100
+
+
+async def test_single_release_is_sent_before_the_task_continues(a, b):
+    await a.connect(B)
+    connection = a._runtime.peers.get(B)
+    async with a.lock("x"):
+        await wait_all_tasks_blocked()
+        assert not connection.waiting_bytes
+    assert connection.waiting_bytes, "code that blocks the event loop would delay it"
+
+
+async def test_answer_to_a_cancelled_attempt_does_not_count(network, autojump_clock):
+    async def take(seconds):
+        with trio.move_on_after(seconds):
+            async with a.lock("x"):
+                pytest.fail("the lock has two owners")
+
+    async with open_mesh(network, 2) as (a, b), trio.open_nursery() as nursery:
+        server = b._runtime.cluster.locks.server
+        grant = server._grant
+        answers = iter([True])
+        server._grant = lambda *request: next(answers, False) and grant(*request)
+
+        network.cut(A, B)
+        await take(1)
+        nursery.start_soon(take, 3)
+        await trio.sleep(1)
+        network.heal(A, B)
+
+
+async def test_peer_without_batches_gets_the_messages_of_otp(a, b, autojump_clock):
+    await a.connect(B)
+    b._runtime.cluster.locks.server.handle_batch = lambda *_: Atom("ok")
+    async with a.lock("x"):
+        assert lock_counts(b) == [1]
+    assert await is_free(b)
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        Atom("all"),
+        [REQUEST],
+        [(REQUEST, 1)],
+        [(REQUEST, bytes(65))],
+        [(REQUEST, term_key("x")), (Atom("steal"), b"")],
+        [(REQUEST, b"")] * (MAX_BATCH_SIZE + 1),
+    ],
+    ids=lambda items: repr(items)[:40],
+)
+async def test_invalid_batch_is_refused_as_a_whole(a, b, items):
+    assert await b.call(("global_name_server", A), (Atom("locks"), items)) is False
+    assert lock_counts(a) == [0]
