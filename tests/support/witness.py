@@ -151,5 +151,5 @@ class Witness:
         begins = (tenure.begin for tenure in self.of(resource) if tenure.begin >= since)
         return min(begins, default=math.inf) - since
 
-    def __str__(self):
+    def __repr__(self):
         return "\n".join(map(str, self.tenures))

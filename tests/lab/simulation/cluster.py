@@ -3,6 +3,7 @@
 import math
 import random
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextvars import ContextVar
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -24,6 +25,8 @@ from tests.support.witness import Witness
 WATCHDOG_THRESHOLDS = {
     name: getattr(watchdog, name) for name in ("BLOCKED_THRESHOLD", "SUSPENDED_THRESHOLD")
 }
+
+CURRENT_HOST = ContextVar("host", default="")
 
 
 class Process:
@@ -55,6 +58,7 @@ class Process:
     async def _run(self, program, options, *, task_status):
         cluster = self.cluster
         self._root_task = trio.lowlevel.current_task()
+        CURRENT_HOST.set(self.host)
         self.is_hidden = options.get("hidden", False)
         strategy = cluster.discovery(cluster, self)
         async with (

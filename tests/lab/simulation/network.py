@@ -209,5 +209,5 @@ class Network(MemoryNetwork):
             async with far:
                 await interface.accept(far)
 
-        contextvars.Context().run(interface.nursery.start_soon, serve)
+        interface.nursery.parent_task.context.copy().run(interface.nursery.start_soon, serve)
         return near, interface.creation

@@ -1,0 +1,332 @@
+"""A lock or a singleton has one owner under each fault, and gets the next one in time."""
+
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import pytest
+import trio
+
+from barnacle_trio import Atom, PeerUnreachable
+from tests.lab.simulation import DISCOVERIES, REGISTRY, open_simulation
+
+JOB = Atom("job")
+# The promised seconds until the next owner starts.
+AFTER_EXIT = 1
+AFTER_SILENCE = 25
+
+
+async def hold_lock(process):
+    while True:
+        with suppress(PeerUnreachable):
+            async with process.node.lock(JOB):
+                await own(process)
+
+
+async def run_singleton(process):
+    await process.node.run_singleton(JOB, partial(own, process))
+
+
+async def own(process):
+    with process.cluster.witness.owning(process.name, JOB):
+        await trio.sleep_forever()
+
+
+@pytest.fixture(params=[hold_lock, run_singleton], ids=["lock", "singleton"])
+def contend(request):
+    return request.param
+
+
+@pytest.fixture
+def open_cluster(contend):
+    """A function that opens a settled cluster, in which every node wants the job."""
+
+    @asynccontextmanager
+    async def open_settled(hosts, *, owner="a", **options):
+        async def program(process):
+            if process.host != owner:
+                await settled.wait()
+            with suppress(trio.ClosedResourceError):  # The node has drained.
+                await contend(process)
+
+        settled = trio.Event()
+        member = contend is run_singleton
+        async with open_simulation(program, hosts, member=member, **options) as cluster:
+            await trio.sleep(8)
+            settled.set()
+            await trio.sleep(2)
+            assert owners(cluster) == owner
+            yield cluster
+
+    return open_settled
+
+
+def owners(cluster):
+    """Return the hosts that run the job."""
+    return "".join(sorted(name.basename for name in cluster.witness.owners(JOB)))
+
+
+async def expect_takeover(cluster, hosts, seconds):
+    """Check that one of the hosts becomes the only owner in time, and never beside another."""
+    await trio.sleep(seconds)
+    assert owners(cluster) in set(hosts), cluster.witness
+    assert not cluster.witness.overlaps(), cluster.witness
+
+
+async def expect_no_change(cluster, seconds):
+    before = str(cluster.witness)
+    await trio.sleep(seconds)
+    assert str(cluster.witness) == before
+
+
+def expect_first_owner_only(cluster):
+    assert [tenure.ending for tenure in cluster.witness.tenures] == [""], cluster.witness
+
+
+# -- Exits ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc", "abcde"])
+async def test_takeover_after_drain(autojump_clock, open_cluster, hosts):
+    async with open_cluster(hosts) as cluster:
+        cluster.nursery.start_soon(cluster["a"].drain)
+        await expect_takeover(cluster, hosts[1:], AFTER_EXIT)
+
+
+@pytest.mark.parametrize(
+    ("crashed", "survivors"), [("a", "b"), ("a", "bc"), ("ab", "c"), ("abcd", "e")]
+)
+async def test_takeover_after_crashes(autojump_clock, open_cluster, crashed, survivors):
+    async with open_cluster(crashed + survivors) as cluster:
+        for host in crashed:
+            cluster[host].kill()
+        await expect_takeover(cluster, survivors, AFTER_EXIT)
+
+
+async def test_owner_survives_crash_of_all_others(autojump_clock, open_cluster):
+    async with open_cluster("abcde") as cluster:
+        for host in "bcde":
+            cluster[host].kill()
+        await trio.sleep(30)
+        expect_first_owner_only(cluster)
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc"])
+async def test_takeover_after_host_vanishes(autojump_clock, open_cluster, hosts):
+    async with open_cluster(hosts) as cluster:
+        cluster["a"].vanish()
+        await expect_takeover(cluster, hosts[1:], AFTER_SILENCE)
+
+
+async def test_work_resumes_when_registry_omits_vanished_half(autojump_clock, open_cluster):
+    async with open_cluster("abcd", discovery="registry") as cluster:
+        cluster["a"].vanish()
+        cluster["b"].vanish()
+        await expect_no_change(cluster, AFTER_SILENCE)
+        await expect_takeover(
+            cluster, "cd", 80
+        )  # The registry lists them for 30 s; then prune_after.
+
+
+async def test_work_resumes_when_vanished_nodes_are_replaced(autojump_clock, open_cluster):
+    async with open_cluster("abc", discovery="gossip") as cluster:
+        cluster["a"].vanish()
+        cluster["b"].vanish()
+        await expect_no_change(cluster, 90)
+        await cluster.start("d", "e")
+        await expect_takeover(cluster, "cde", 10)
+
+
+async def test_hand_over_waits_for_blocked_node(autojump_clock, open_cluster):
+    async with open_cluster("abc") as cluster:
+        cluster.nursery.start_soon(cluster["c"].block, 30)
+        cluster.nursery.start_soon(cluster["a"].drain)
+        await trio.sleep(29)
+        assert not owners(cluster)
+        await expect_takeover(cluster, "bc", 5)
+
+
+# -- Partitions -----------------------------------------------------------------------------------
+
+CUTS = {
+    "both ways": lambda network, small, large: network.split(small, large),
+    "outgoing": lambda network, small, large: network.cut_one_way(small, large),
+    "incoming": lambda network, small, large: network.cut_one_way(large, small),
+}
+
+
+@pytest.mark.parametrize(("small", "large"), [("a", "bc"), ("ab", "cde")])
+@pytest.mark.parametrize("cut", CUTS)
+async def test_small_side_stops_first(autojump_clock, open_cluster, cut, small, large):
+    async with open_cluster(small + large) as cluster:
+        CUTS[cut](cluster.network, small, large)
+        await expect_takeover(cluster, large, AFTER_SILENCE)
+
+
+@pytest.mark.parametrize("discovery", DISCOVERIES)
+async def test_small_side_stays_stopped(autojump_clock, open_cluster, discovery):
+    async with open_cluster("abc", discovery=discovery) as cluster:
+        cluster.network.split("a", ["b", "c", REGISTRY])
+        await expect_takeover(cluster, "bc", AFTER_SILENCE)
+        await expect_no_change(cluster, 150)
+
+        cluster.network.heal_all()
+        await expect_no_change(cluster, 30)
+        cluster["b"].kill()
+        cluster["c"].kill()
+        await expect_takeover(cluster, "a", AFTER_EXIT)
+
+
+async def test_owner_on_large_side_continues(autojump_clock, open_cluster):
+    async with open_cluster("abcde", owner="e") as cluster:
+        cluster.network.split("ab", "cde")
+        await trio.sleep(80)
+        cluster.network.heal_all()
+        await trio.sleep(20)
+        expect_first_owner_only(cluster)
+
+
+async def test_closed_connections_are_not_exits(autojump_clock, open_cluster):
+    async with open_cluster("abc") as cluster:
+        cluster.network.split("a", "bc")
+        cluster.network.reset("a", "bc")
+        await trio.sleep(1.5)
+        assert owners(cluster) == "a"
+        await trio.sleep(1.5)
+        assert not owners(cluster)
+        await expect_no_change(cluster, 6.5)
+        await expect_takeover(cluster, "bc", 3)
+
+
+async def test_node_that_restarts_on_small_side_takes_nothing(autojump_clock, open_cluster):
+    async with open_cluster("abc") as cluster:
+        cluster.network.split("a", "bc")
+        await expect_takeover(cluster, "bc", AFTER_SILENCE)
+        cluster["a"].kill()
+        await cluster.start("a")
+        await expect_no_change(cluster, 150)
+
+
+@pytest.mark.parametrize(("first", "second"), [("ab", "cd"), ("aef", "bcd")])
+async def test_half_with_first_name_takes_over(autojump_clock, open_cluster, first, second):
+    async with open_cluster(first + second, owner="c") as cluster:
+        cluster.network.split(first, second)
+        await expect_takeover(cluster, first, AFTER_SILENCE)
+
+
+async def test_half_with_first_name_continues(autojump_clock, open_cluster):
+    async with open_cluster("abcd", owner="b") as cluster:
+        cluster.network.split("ab", "cd")
+        await trio.sleep(80)
+        expect_first_owner_only(cluster)
+
+
+async def test_both_of_two_nodes_continue_until_they_meet(autojump_clock, open_cluster):
+    async with open_cluster("ab") as cluster:
+        cluster.network.split("a", "b")
+        await trio.sleep(AFTER_SILENCE)
+        assert owners(cluster) == "ab"
+
+        cluster.network.heal_all()
+        await trio.sleep(10)
+        endings = [tenure.ending for tenure in cluster.witness.tenures]
+        assert endings == ["cancelled", "cancelled", ""], cluster.witness
+
+
+async def test_nodes_that_start_unlisted_own_until_they_meet(autojump_clock, contend):
+    async with open_simulation(contend, discovery="registry") as cluster:
+        await cluster.start("a", "b", "c", listed_after=15, member=contend is run_singleton)
+        await trio.sleep(14)
+        assert owners(cluster) == "abc"
+        await trio.sleep(15)
+        assert len(owners(cluster)) == 1, cluster.witness
+
+
+async def test_guests_keep_split_members_to_one_singleton(autojump_clock):
+    async with open_simulation() as cluster:
+        await cluster.start("a", "b", program=run_singleton, member=True)
+        await cluster.start("c", "d")
+        await trio.sleep(10)
+        cluster.network.split("a", "b")
+        await trio.sleep(80)
+        expect_first_owner_only(cluster)
+
+
+# -- Faults that must not disturb the owner --------------------------------------------------------
+
+
+@pytest.mark.parametrize("link", ["ab", "bc"])
+async def test_one_cut_link_cancels_nothing(autojump_clock, open_cluster, link):
+    async with open_cluster("abc") as cluster:
+        cluster.network.split(*link)
+        await trio.sleep(80)
+        cluster.network.heal_all()
+        await trio.sleep(20)
+        expect_first_owner_only(cluster)
+
+
+async def reset(cluster):
+    cluster.network.reset("a", "bc")
+    await trio.lowlevel.checkpoint()
+
+
+async def outage(cluster):
+    cluster.network.split("a", "bc")
+    await trio.sleep(5)
+    cluster.network.heal_all()
+
+
+async def packet_loss(cluster):
+    cluster.network.loss = 0.3
+    await trio.sleep(60)
+    cluster.network.loss = 0
+
+
+async def owner_holds_gil(cluster):
+    await cluster["a"].freeze(6)
+
+
+async def owner_blocks(cluster):
+    await cluster["a"].block(20)
+
+
+async def peers_block(cluster):
+    cluster.nursery.start_soon(cluster["b"].block, 20)
+    await cluster["c"].block(20)
+
+
+@pytest.mark.parametrize("delay", [0, 2], ids="{} s later".format)
+@pytest.mark.parametrize(
+    "fault", [reset, outage, packet_loss, owner_holds_gil, owner_blocks, peers_block]
+)
+async def test_short_fault_cancels_nothing(autojump_clock, open_cluster, fault, delay):
+    async with open_cluster("abc", seed=delay) as cluster:
+        await trio.sleep(delay)  # The time since the last tick decides how long the silence is.
+        await fault(cluster)
+        await trio.sleep(20)
+        expect_first_owner_only(cluster)
+
+
+# -- Freezes --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hosts", ["ab", "abc"])
+@pytest.mark.parametrize("is_cut_afterwards", [False, True])
+async def test_frozen_owner_cancels_on_resuming(
+    autojump_clock, open_cluster, hosts, is_cut_afterwards
+):
+    async with open_cluster(hosts) as cluster:
+        cluster.nursery.start_soon(cluster["a"].freeze, AFTER_SILENCE)
+        if is_cut_afterwards:
+            cluster.network.cut_one_way(hosts, "a")
+        await trio.sleep(AFTER_SILENCE - 0.1)
+        assert len(owners(cluster)) == 2
+        await expect_takeover(cluster, hosts[1:], 0.2)
+        if not (is_cut_afterwards and hosts == "ab"):  # Then both continue.
+            await expect_no_change(cluster, 30)
+
+
+@pytest.mark.parametrize("seconds", [9, 11, 19])
+async def test_freeze_of_any_length_leaves_one_owner(autojump_clock, open_cluster, seconds):
+    async with open_cluster("abc") as cluster:
+        await cluster["a"].freeze(seconds)
+        await expect_takeover(cluster, "abc", 15)

@@ -1,0 +1,31 @@
+"""A stopped Python node does not hold up the BEAM nodes that it still reaches."""
+
+import pytest
+
+from barnacle_trio import Atom, PeerUnreachable, epmd, open_barnacle, open_node
+from tests.support.beam import COOKIE, open_beam, unique
+from tests.support.cluster_lab import open_stalled, sees
+
+pytestmark = pytest.mark.real_time
+
+
+@pytest.mark.parametrize("member", [False, True], ids=["guest", "member"])
+async def test_beam_nodes_keep_their_names_and_locks(erlang, mapper, member):
+    async with (
+        open_beam(erlang) as beam,
+        open_stalled(3, "mute") as unreachable,
+        open_node(unique("py"), cookie=COOKIE, member=member) as node,
+        open_barnacle(epmd([beam.name, *unreachable]), node) as barnacle,
+    ):
+        await barnacle.wait_for_nodes(1)
+        await sees(beam, node.name, kind="visible")
+        with pytest.raises(PeerUnreachable, match="only 2 of 5 nodes"):
+            async with node.lock(Atom("ledger"), wait=False):
+                pass
+
+        assert await beam.eval("global:sync()") == "ok"
+        assert await beam.eval("global:register_name(leader, self())") == "yes"
+        assert (await node.whereis_name(Atom("leader"))).node.name == beam.name
+        assert await beam.eval("global:unregister_name(leader)") == "ok"
+        lock = "global:trans({ledger, self()}, fun() -> held end, [node() | nodes()], 0)"
+        assert await beam.eval(lock) == "held"
