@@ -50,11 +50,7 @@ class Shards[Key]:
         self: Shards[Any], name: str, key_type: object, *, concurrency: int = 1
     ) -> None: ...
     def __init__(self, name: str, key_type: Any, *, concurrency: int = 1) -> None:
-        if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH):
-            raise ConfigurationError(
-                f"name must be a str of 1 to {MAX_NAME_LENGTH} printable characters, "
-                f"got {safe_repr(name)}"
-            )
+        _check_name(name)
         check_count("concurrency", concurrency)
         self.name: Final = name
         self.key_type: Final[Any] = key_type
@@ -138,3 +134,11 @@ class Shards[Key]:
           ConversionError: a key of an iterable has the wrong type or size.
         """
         return OpenKeys(self, open_key, keys)
+
+
+def _check_name(name: object) -> None:
+    if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_NAME_LENGTH):
+        raise ConfigurationError(
+            f"name must be a str of 1 to {MAX_NAME_LENGTH} printable characters, "
+            f"got {safe_repr(name)}"
+        )

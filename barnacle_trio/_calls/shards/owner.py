@@ -104,7 +104,7 @@ class ShardOwner:
             self._is_running = True
             # The locks belong to the node, and not to the call or the task that has led here.
             name = f"own the shards {self.shards.name}"
-            Context().run(self._host.nursery.start_soon, self._run, name=name)
+            Context().run(lambda: self._host.nursery.start_soon(self._run, name=name))
 
     def remove_server(self) -> None:
         """Without a server, give up all shards immediately."""
