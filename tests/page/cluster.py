@@ -22,7 +22,7 @@ class Cluster:
     def __init__(self, browser, stack):
         self._browser = browser
         self._stack = stack
-        self._port = free_port()
+        self.port = free_port()
         self._names = []
         self._token = None  # with which new tabs are logged in
         self.shop = None
@@ -37,7 +37,7 @@ class Cluster:
 
     def run(self, *names, **options):
         options = {"everybody": self._names, "poll_interval": 1.0, **options}
-        return self._stack.enter_context(run_nodes(*names, port=self._port, **options))
+        return self._stack.enter_context(run_nodes(*names, port=self.port, **options))
 
     def open_tab(
         self, *, width=1600, height=1000, theme="light", before_load=lambda page: None, **options

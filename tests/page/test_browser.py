@@ -2,8 +2,11 @@
 
 import re
 import signal
+import subprocess
 
 import pytest
+
+from tests.support.programs import require_program
 
 pytest.importorskip("playwright", reason="it needs playwright (pip install playwright)")
 
@@ -20,6 +23,7 @@ from tests.page.cluster import (
     TOKEN,
     row,
 )
+from tests.support.page_lab import COOKIE
 
 pytestmark = pytest.mark.slow
 
@@ -172,6 +176,24 @@ def test_lost_node_shows_in_timeline(cluster):
     assert page.evaluate("headlines") == ["1 of 3 nodes is missing"]
     page.reload()
     expect(lost.locator(".timeline .hollow.away")).to_have_count(1)
+
+
+def test_beam_peer(cluster):
+    name = "erlang@127.0.3.20"
+    page = cluster.open(SHOP, name, barnacle_options={"serves": ["embed"]})
+    command = [require_program("erl"), "-noinput", "-name", name, "-setcookie", COOKIE]
+    command += ["-start_epmd", "false", "-erl_epmd_port", str(cluster.port)]
+    command += ["-kernel", "inet_dist_use_interface", "{127,0,3,20}"]
+
+    with subprocess.Popen(command) as erlang:
+        try:
+            expect(page.locator("#headline")).to_have_text("The other node is up")
+            expect(row(page, "erlang").locator(".metric").first).to_have_text(re.compile(r"\d"))
+            expect(page.locator("#function-rows tr")).to_contain_text(["embed"])
+            expect(page.locator("#function-notes")).to_be_hidden()  # It owes no report.
+        finally:
+            erlang.kill()
+    expect(page.locator("#findings")).to_contain_text(f"{name} lost its connection")
 
 
 def test_stale_status_is_marked(cluster):

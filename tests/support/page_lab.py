@@ -35,6 +35,8 @@ from barnacle_trio.page import serve_page
 from tests.support.few_shards import few_shards
 from tests.support.programs import require_program
 
+COOKIE = "a-cookie-for-the-page"
+
 
 class NodeProcess:
     """A process with one or more nodes, created by `run_nodes`. ``url`` is its live page."""
@@ -191,7 +193,7 @@ async def main(
     names,
     port,
     everybody=(),
-    cookie="a-cookie-for-the-page",
+    cookie=COOKIE,
     page=None,
     all_discover=False,
     failure_timeout=10.0,
@@ -254,6 +256,5 @@ if __name__ == "__main__":
     logging.getLogger("barnacle_trio").setLevel(logging.CRITICAL)
     _crashes.MIN_ALARM_SECONDS = 0
     _failures.MIN_ALARM_SECONDS = 0
-    spec = json.loads(sys.argv[1])
-    with few_shards(spec.pop("shard_count", 16)):
-        trio.run(partial(main, **spec))
+    with few_shards():
+        trio.run(partial(main, **json.loads(sys.argv[1])))
