@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import trio
 
-from tests.lab import owners, scenarios
+from tests.lab import failover, owners, scenarios
 from tests.lab.network import open_lan
 from tests.lab.scenarios import SCENARIOS, Trial
 from tests.support.cluster_history import Fault, History, choose_cut
@@ -34,6 +34,7 @@ BATCHES = {
     ],
     "random faults": [partial(scenarios.at_random, seconds=25)],
     "one owner at a time": [partial(owners.owners, seconds=20), partial(owners.takeover, rounds=1)],
+    "failover": [partial(failover.failover, setups="3", faults="split,freeze,kill-most")],
 }
 NEWER_KERNELS = {
     "packet loss": [

@@ -7,13 +7,13 @@ from functools import partial
 
 import trio
 
-from tests.lab import scenarios
+from tests.lab import failover, owners, scenarios  # noqa: F401 - importing a module registers its scenarios
 from tests.lab.calls import calls
 from tests.lab.healing import healing
 from tests.lab.interrupts import interrupts
 from tests.lab.overload import frozen_worker, overload
-from tests.lab.owners import schedules
 from tests.lab.pairs import pairs
+from tests.lab.schedules import schedules
 from tests.lab.shapes import shapes
 from tests.support.programs import require_hosts
 
@@ -68,8 +68,10 @@ def main():
         print(trial.history)
 
     print(f"{trial.scenario}, seed {trial.seed}")
+    width = max(map(len, trial.figures), default=0)
     for label, (value, goal) in trial.figures.items():
-        print(f"  {label:42} {value:8.2f}   goal {goal:6.2f}   {'' if value <= goal else 'MISSED'}")
+        verdict = "" if value <= goal else "MISSED"
+        print(f"  {label:{width}} {value:8.2f}   goal {goal:6.2f}   {verdict}")
 
     return 1 if trial.missed_goals(1, 0) else 0
 

@@ -1,226 +1,24 @@
-"""Contend for locks, names and singletons while nodes randomly join, leave, die and are cut off.
+"""Real Python and BEAM nodes contend for locks, names and singletons during random faults."""
 
-`schedules` runs in memory on a virtual clock: thousands of schedules take minutes, and a seed
-reproduces each of them. `owners` and `takeover` use real Python and BEAM nodes.
-"""
-
-import json
-import logging
-import os
-import random
-import sys
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import product
 from math import inf
 from signal import SIGTERM
 
 import trio
-from trio.testing import MockClock
 
-from barnacle_trio import ConnectError
-from barnacle_trio._beam.connections import writer
-from barnacle_trio._beam.processes import gen_server
-from barnacle_trio._execution import shared_tasks
-from barnacle_trio.testing import MemoryNetwork
-from tests.lab.scenarios import Trial, hosts, scenario
-from tests.support.cluster_history import Fault, History, choose_cut
+from tests.lab.scenarios import hosts, scenario
+from tests.support.cluster_history import choose_cut
 from tests.support.erlang import require_erlangs
-from tests.support.owners import THINGS, Judge, contend
-from tests.support.process import KILL_SIGNAL, ROOT
-
-FAILURE_TIMEOUT = 2.0
-NODE_OPTIONS = ({"member": True}, {"member": True}, {}, {"hidden": True})
-
-
-class Schedule:
-    """One random sequence of faults, during which all nodes contend for the same resource."""
-
-    def __init__(self, seed):
-        self.rng = random.Random(seed)
-        self.resource = THINGS[seed % 3]
-        self.network = MemoryNetwork()
-        self.history = History(trio.current_time)
-        self.names = [
-            f"{letter}@memory" for letter in self.rng.sample("abcde", self.rng.choice([3, 3, 4]))
-        ]
-        # One member never leaves, so that global names are always available.
-        self.permanent_node, *others = self.names
-        self.kinds = {
-            self.permanent_node: NODE_OPTIONS[0],
-            **{name: self.rng.choice(NODE_OPTIONS) for name in others},
-        }
-        self.nodes = {}
-        self.stoppers = {}
-        self.leaving = set()
-
-    async def run(self):
-        async with trio.open_nursery() as self.nursery:
-            for name in self.names:
-                await self.nursery.start(self.run_node, name)
-
-            async with trio.open_nursery() as events:
-                for _ in range(self.rng.choice([1, 1, 2, 3])):
-                    await trio.sleep(self.rng.choice([0, 0.01, 1, 2]) * self.rng.random())
-                    events.start_soon(self.rng.choice([self.restart] * 3 + [self.cut]))
-
-            await trio.sleep(2 * FAILURE_TIMEOUT if self.history.faults else 1)
-            self.nursery.cancel_scope.cancel()
-
-        return Judge(self.history, self.resource, self.history.faults)
-
-    async def run_node(self, name, *, task_status):
-        """Run a node that connects to all others and contends for the resource."""
-        stopped = trio.Event()
-        with trio.CancelScope() as scope:
-            opening = self.network.open_node(
-                name,
-                failure_timeout=FAILURE_TIMEOUT,
-                connect_timeout=FAILURE_TIMEOUT,
-                **self.kinds[name],
-            )
-
-            async with opening as node, trio.open_nursery() as nursery:
-                self.nodes[name] = node
-                self.stoppers[name] = (scope, stopped)
-
-                def report(what, resource):
-                    if self.nodes.get(name) is node:  # A killed node reports nothing more.
-                        self.history.record(what, name, reason=resource)
-
-                await self.connect_all(node)
-                nursery.start_soon(self.keep_connecting, node)
-                report("start", "")
-                task_status.started()
-                await contend(node, self.resource, report, self.rng)
-                nursery.cancel_scope.cancel()
-
-        stopped.set()
-
-    async def connect_all(self, node):
-        for other in tuple(self.nodes):
-            if other not in node._runtime.peers:
-                with suppress(ConnectError):
-                    await node.connect(other)
-
-    async def keep_connecting(self, node):
-        with suppress(trio.ClosedResourceError):
-            while True:
-                await trio.sleep(0.3)
-                await self.connect_all(node)
-
-    async def restart(self):
-        """Drain, kill or close a random node, and start it again."""
-        candidates = [
-            name for name in self.names if name not in (self.permanent_node, *self.leaving)
-        ]
-        if not candidates:
-            return
-
-        name = self.rng.choice(candidates)
-        self.leaving.add(name)
-        how = self.rng.choice(["SIGTERM", "SIGTERM", "SIGKILL", "closed"])
-        self.history.record("fault", name, reason=how)
-        node = self.nodes[name]
-        scope, stopped = self.stoppers[name]
-        if how == "SIGTERM":
-            await node.drain(5)
-
-        if how == "SIGKILL":
-            del self.nodes[name]
-            # Its tasks take a moment to stop, and must not make connections meanwhile.
-            node._runtime.phase.is_draining = True
-            node._runtime.dialler.cancel_dials()
-            node._runtime.handshake_server.refuse()
-
-            for pair, wires in self.network._wires.items():
-                for wire in tuple(wires) if name in pair else ():
-                    wire.send.close()
-                    wire.receive.close()
-
-        scope.cancel()
-        await stopped.wait()
-        self.nodes.pop(name, None)
-        await trio.sleep(self.rng.choice([0, 1]) * self.rng.random())
-        await self.nursery.start(self.run_node, name)
-        self.leaving.discard(name)
-
-    async def cut(self):
-        """Partition the network for a random time."""
-        cut = choose_cut(self.rng.choice(["partition", "alone"]), self.names, self.rng)
-        fault = Fault({frozenset(pair) for pair in cut}, begin=self.history.now)
-        self.history.faults.append(fault)
-        for pair in cut:
-            self.network.cut(*pair)
-
-        await trio.sleep(self.rng.choice([1, 4]) * FAILURE_TIMEOUT * self.rng.random())
-        fault.end = self.history.now
-
-        # The judge relies on the recorded faults, so do not end another cut that is still open.
-        open_cuts = [other.pairs for other in self.history.faults if other.end == inf]
-        for pair in cut:
-            if not any(frozenset(pair) in pairs for pairs in open_cuts):
-                self.network.heal(*pair)
-
-
-def run_schedule(seed):
-    """Run the schedule for a seed deterministically. Return the schedule and its judge."""
-    random.seed(seed)
-    for module in (shared_tasks, gen_server, writer):
-        module.perf_counter = trio.current_time
-
-    trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True
-    trio._core._run._r.seed(seed)
-
-    async def run():
-        schedule = Schedule(seed)
-        return schedule, await schedule.run()
-
-    return trio.run(run, clock=MockClock(autojump_threshold=0))
-
-
-async def schedules(seed=0, *, count=100, jobs=2):
-    """Run reproducible random schedules in memory, and check that there are never two owners."""
-    trial = Trial("schedules", seed)
-    begun = 0
-    failures = []
-    longest = {}
-
-    async def run_some(first):
-        nonlocal begun
-        command = [sys.executable, "-m", "tests.lab.owners", *map(str, (first, seed + count, jobs))]
-        # A fixed hash seed makes the iteration order of sets reproducible.
-        env = {**os.environ, "PYTHONHASHSEED": "0"}
-        result = await trio.run_process(command, capture_stdout=True, env=env, cwd=ROOT)
-
-        for line in result.stdout.splitlines():
-            resource, number, gaps, wrong = json.loads(line)
-            begun += number
-            if wrong:
-                failures.append(wrong)
-
-            for how, gap in gaps.items():
-                longest[resource, how] = max(gap, longest.get((resource, how), 0))
-
-    async with trio.open_nursery() as nursery:
-        for number in range(jobs):
-            nursery.start_soon(run_some, seed + number)
-
-    trial.history = "\n".join(failures)
-    trial.record("schedules", count, inf)
-    trial.record("owners", begun, inf)
-    trial.record("failed schedules", len(failures), 0)
-    record_gaps(trial, longest)
-    return trial
+from tests.support.owners import THINGS, Judge
+from tests.support.process import KILL_SIGNAL
 
 
 def record_gaps(trial, longest, prefix=""):
     for (resource, how), gap in sorted(longest.items()):
         if how in ("SIGTERM", "SIGKILL"):
             trial.record(f"{prefix}no {resource} after {how}, worst, s", gap, inf)
-
-
-# -- real nodes -----------------------------------------------------------------------------------
 
 
 @contextmanager
@@ -309,16 +107,3 @@ async def takeover(trial, *, rounds=3):
                         await wait_event("wants", wanted, fault.begin, name)
 
         record_gaps(trial, longest, f"{kind}: ")
-
-
-if __name__ == "__main__":
-    logging.disable()
-    for number in range(*map(int, sys.argv[1:])):
-        schedule, judge = run_schedule(number)
-        lines = []
-        if judge.wrong:
-            lines = [f"seed {number}, {schedule.resource}", *judge.wrong, str(schedule.history)]
-        print(
-            json.dumps([schedule.resource, judge.begun, judge.longest, "\n".join(lines)]),
-            flush=True,
-        )

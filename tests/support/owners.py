@@ -45,6 +45,24 @@ end) || Thing <- [%s]],
 """`contend` in Erlang. The placeholders are the hold time in milliseconds and the `THINGS`."""
 
 
+async def own_once(node, thing, own, choose_delay):
+    """Acquire one of the `THINGS`, and call ``own(work)``. ``work()`` lasts until it is lost.
+
+    A name is gone by then, so its owner gets no time to clean up: ``own(work, ending=0)``.
+    """
+    if thing == "lock":
+        async with node.lock(Atom(thing)):
+            await own(trio.sleep_forever)
+    elif thing == "singleton":
+        await node.run_singleton(Atom(thing), partial(own, trio.sleep_forever))
+    else:
+        async with node.open_mailbox() as box:
+            while not await node.register_name(Atom(thing), box):  # noqa: ASYNC110
+                await trio.sleep(choose_delay())
+            with suppress(ProcessExit):
+                await own(box.receive, ending=0)
+
+
 async def contend(node, thing, tell, rng, *, hold=1.0, pause=1.0, ending=0.3):
     """Repeatedly acquire ``thing`` until the node closes, and report each step to ``tell``.
 
@@ -62,23 +80,10 @@ async def contend(node, thing, tell, rng, *, hold=1.0, pause=1.0, ending=0.3):
                 await trio.sleep(rng.uniform(0, ending))
             tell("ends", thing)
 
-    async def try_once():
-        if thing == "lock":
-            async with node.lock(Atom(thing)):
-                await own(trio.sleep_forever)
-        elif thing == "singleton":
-            await node.run_singleton(Atom(thing), partial(own, trio.sleep_forever))
-        else:
-            async with node.open_mailbox() as box:
-                while not await node.register_name(Atom(thing), box):  # noqa: ASYNC110
-                    await trio.sleep(rng.uniform(0, pause))
-                with suppress(ProcessExit):
-                    await own(box.receive, 0)  # The name is gone once the exit arrives.
-
     while True:
         tell("wants", thing)
         try:
-            await try_once()
+            await own_once(node, thing, own, lambda: rng.uniform(0, pause))
         except trio.ClosedResourceError:
             tell("leaves", thing)
             return

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.lab.owners import schedules
+from tests.lab.schedules import schedules
 from tests.support.cluster_history import Fault, History
 from tests.support.owners import Judge
 from tests.support.scale import scaled
