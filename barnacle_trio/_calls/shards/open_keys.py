@@ -1,7 +1,5 @@
 """`OpenKeys`, the mapping that `Shards.implement` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import contextmanager
 from inspect import isasyncgenfunction, isgeneratorfunction
