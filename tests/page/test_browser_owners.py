@@ -25,6 +25,7 @@ def test_stopped_node_says_what_it_waits_for(cluster):
     expect(page.locator("#headline")).to_contain_text("locks, singletons and shards are stopped")
     expect(page.locator("#findings")).to_contain_text(f"missing: {CART}, {MAIL}")
     expect(page.locator("#findings")).to_contain_text("when they return")
+    expect(page.locator("#shards .icon.away")).to_be_visible()
 
     others.process.send_signal(signal.SIGCONT)
     expect(page.locator("#findings")).not_to_contain_text("stopped here")

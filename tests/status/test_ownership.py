@@ -145,6 +145,7 @@ async def test_shares_and_open_keys(autojump_clock):
             f"shards    feeds: {one.owned} owned here, {one.open_keys} open keys\n"
             f"shards    feeds: a@memory has {one.owned}, b@memory has {other.owned}\n"
         ) in text_of(nodes[0])
+        assert nodes[0].status().processes.calls == 0
         assert measure(nodes[0], "barnacle_shards", shards="feeds", state="owned") == one.owned
         assert measure(nodes[0], "barnacle_shards_open_keys", shards="feeds") == one.open_keys
 

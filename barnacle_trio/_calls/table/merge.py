@@ -126,7 +126,7 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
         outage["timeouts"] = "no worker responds: each is cut off, frozen, or blocks its event loop"
     advice = stall(row, function.activity) or "add workers, or raise max_concurrent"
     problems = {
-        "lost": _lost_problem(function),
+        "lost": _lost_problem(function, draining),
         **logged,
         "queue": _queue_problem(row, None if logged or outage else advice),
         "stuck": _stuck_problem(function.activity),
@@ -182,8 +182,8 @@ def _logged_problems(activity: Mapping[str, Activity]) -> dict[str, str]:
     }
 
 
-def _lost_problem(function: _Function) -> str | None:
-    if function.workers or not function.losses:
+def _lost_problem(function: _Function, draining: set[str]) -> str | None:
+    if not function.losses or not draining.issuperset(function.workers):
         return None
 
     last = min(function.losses, key=lambda lost: lost.seconds)

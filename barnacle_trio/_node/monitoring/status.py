@@ -307,7 +307,7 @@ class StatusCollector:
             ),
             peers=ReadOnlyDict(peers),
             barnacles=barnacles,
-            processes=self._processes_info(),
+            processes=self._processes_info(shards),
             hour=HourlyHistory(
                 step_s=HISTORY_STEP,
                 until=utc(wall - (now - self._step_deadline + HISTORY_STEP)),
@@ -341,7 +341,7 @@ class StatusCollector:
                 return data
             max_peers //= 2
 
-    def _processes_info(self) -> ProcessesInfo:
+    def _processes_info(self, shards: Iterable[ShardsInfo]) -> ProcessesInfo:
         jobs: dict[str, dict[str, int]] = {}
         for (name, state), count in self._processes.jobs.items():
             jobs.setdefault(name, {})[state] = count
@@ -355,11 +355,13 @@ class StatusCollector:
             if len(inbox) > (longest.messages if longest is not None else 0):
                 longest = LongestMailbox(inbox.name or str(inbox.pid), len(inbox))
 
+        # The node's work includes its shards, because a drain waits for them.
+        held_shards = sum(info.owned + info.releasing for info in shards)
         return ProcessesInfo(
             mailboxes=mailboxes,
             waiting=waiting,
             longest=longest,
-            calls=len(self._processes.work),
+            calls=len(self._processes.work) - held_shards,
             dropped=sum(self._processes.dropped()) + self.undecodable,
             jobs=ReadOnlyDict({name: JobsInfo(**counts) for name, counts in jobs.items()}),
         )

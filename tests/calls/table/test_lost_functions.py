@@ -109,3 +109,15 @@ async def test_function_that_was_withdrawn_long_before_is_not_lost(autojump_cloc
         network.cut(MAILER, OTHER)
         await trio.sleep(20)
         assert await marks(other) == {"greet": []}
+
+
+async def test_cordoned_worker_does_not_replace_the_lost_one(autojump_clock, network):
+    async with (
+        open_worker(network, OTHER, greet) as other,
+        open_worker(network, SPARE, send_mail, peer=OTHER) as spare,
+    ):
+        await spare.cordon()
+        await crash(network, other, MAILER, send_mail)
+        assert (await marks(other))["send_mail"] == ["lost"]
+        await spare.uncordon()
+        assert (await marks(other))["send_mail"] == []
