@@ -26,6 +26,13 @@ class Overloaded(JobTimeoutError):
     """
 
 
+def with_cause(error: Exception, cause: str | None) -> Exception:
+    """Append the reason for a wait to the message of a timeout, and return the same error."""
+    if cause is not None and cause not in str(error):
+        error.args = (f"{error}: {cause}",)
+    return error
+
+
 class Job(Generic[Result]):
     """A finished job or call; see `Node.run_jobs` and `Node.run_many`."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -11,6 +12,7 @@ import trio
 
 from barnacle_trio._base.errors import ConnectError
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._calls.jobs.job import with_cause
 from barnacle_trio._calls.jobs.protocol import Level
 from barnacle_trio._calls.jobs.slots import submission_level
 from barnacle_trio._calls.jobs.submitter import Submitter
@@ -158,9 +160,15 @@ class Caller:
         """Return the timeout of a call. If its key has no owner, the message now says why."""
         if definition.shards is None:
             return error
+        return with_cause(error, self.cause_finder(definition)(shape))
+
+    def cause_finder(self, definition: Definition) -> Callable[[Any], str | None]:
+        """Return a function that takes a call's shape, and says why its key has no owner."""
         servers = {pid.node.name for pid in self.directory.servers(group_of(definition), None)}
+        if definition.shards is None or not servers:  # Without any, the directory explains.
+            return lambda _shape: None
         routes = self.key_routes(definition.shards)
-        return routes.add_cause(error, shape.shard, servers, trio.current_time())
+        return lambda shape: routes.explain(shape.shard, servers, trio.current_time())
 
     def route(self, node: NodeName | None) -> CallRoute:
         """Return the `CallRoute` for calls with this ``node`` option. Create it if needed."""

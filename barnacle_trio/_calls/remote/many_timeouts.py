@@ -92,14 +92,22 @@ class BlockTimeouts:
         while True:
             now = trio.current_time()
             next_deadline = now + start_timeout
-            # While a worker holds a call of the block, the others wait behind that call.
-            if all(job.worker is None for job in self._started_at):
-                for job in list(self._started_at):
-                    deadline = max(job.queued_at, self._last_result_at) + start_timeout
-                    if deadline > now:
-                        next_deadline = min(next_deadline, deadline)
-                    else:
-                        error = self._directory.overloaded_error(self._definition, self._options)
-                        self._caller.add_cause(error, self._definition, job.shape)
-                        self._submitter.shed(job, error)
+            for job in self._jobs_without_worker():
+                deadline = max(job.queued_at, self._last_result_at) + start_timeout
+                if deadline > now:
+                    next_deadline = min(next_deadline, deadline)
+                else:
+                    error = self._directory.overloaded_error(self._definition, self._options)
+                    self._caller.add_cause(error, self._definition, job.shape)
+                    self._submitter.shed(job, error)
             await trio.sleep_until(next_deadline)
+
+    def _jobs_without_worker(self) -> list[PendingJob]:
+        """Return the calls that wait for something other than the calls of this block."""
+        # While a worker holds a call of the block, the others wait behind that call.
+        if all(job.worker is None for job in self._started_at):
+            return list(self._started_at)
+        if self._definition.shards is None:
+            return []
+        find_cause = self._caller.cause_finder(self._definition)
+        return [job for job in self._started_at if find_cause(job.shape)]

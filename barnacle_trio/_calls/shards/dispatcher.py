@@ -9,6 +9,7 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._calls.jobs.backlog import Backlog
 from barnacle_trio._calls.jobs.dispatcher import NO_WORKER_WARNING_DELAY, Dispatcher, group_offers
 from barnacle_trio._calls.jobs.fair_queue import FairQueue
+from barnacle_trio._calls.jobs.job import with_cause
 from barnacle_trio._calls.jobs.pending import PendingJob, WorkerLink
 from barnacle_trio.etf import Pid
 from .protocol import KEY_MOVED, Address, Redirect
@@ -151,8 +152,8 @@ class KeyedDispatcher(Dispatcher):
 
         self.routes.record(address_of(job).shard, redirect, now)
         if job.shed_error is not None and not job.losses:
-            shard = address_of(job).shard
-            self._abandon(job, self.routes.add_cause(job.shed_error, shard, self.servers(), now))
+            cause = self.routes.explain(address_of(job).shard, self.servers(), now)
+            self._abandon(job, with_cause(job.shed_error, cause))
             return
 
         job.is_retry = True  # So that `run_many` does not start its timeout again.

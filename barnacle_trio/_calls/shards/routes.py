@@ -93,15 +93,6 @@ class Routes:
             return f"its key belongs to {node}, which does not serve the function"
         return None
 
-    def add_cause[E: Exception](
-        self, error: E, shard: int, servers: Collection[str], now: float
-    ) -> E:
-        """Append the result of `explain` to the message of a timeout, and return the error."""
-        cause = self.explain(shard, servers, now) if servers else None
-        if cause is not None and cause not in str(error):
-            error.args = (f"{error}: {cause}",)
-        return error
-
     def _forget_old_redirects(self) -> None:
         if self._workers is not self.view.workers:
             self._workers = self.view.workers

@@ -48,6 +48,8 @@ from .protocol import (
 from .tickets import Ticket
 
 # Seconds after which a job whose shard has no owner goes back to its caller, with the cause.
+# The first is for a job's first attempt, so that a caller with a short timeout learns the cause.
+FIRST_OWNERLESS_TIMEOUT = 0.1
 OWNERLESS_TIMEOUT = 1.0
 
 
@@ -193,7 +195,8 @@ class KeyedWorker(JobWorker):
                 self._send_back(ticket, Redirect(None, None))
             else:
                 self._hold(request)
-                self._watch(ticket, now)
+                delay = OWNERLESS_TIMEOUT if request.alone else FIRST_OWNERLESS_TIMEOUT
+                self._watch(ticket, now, delay)
         return admitted
 
     def _create_ticket(self, request: JobRequest) -> _JobTicket:
@@ -304,9 +307,9 @@ class KeyedWorker(JobWorker):
             self.refuse([request])
             self._scheduler.cancel(request)
 
-    def _watch(self, ticket: _JobTicket, now: float) -> None:
-        """Check on a waiting job soon, and also just before its caller gives up."""
-        due = now + OWNERLESS_TIMEOUT
+    def _watch(self, ticket: _JobTicket, now: float, delay: float) -> None:
+        """Check on a waiting job after ``delay``, or just before its caller gives up."""
+        due = now + delay
         deadline = ticket.request.deadline or math.inf
         due = min(due, deadline) if deadline > now else due
         ticket.timer = self.timers.add(due, partial(self._check_wait, ticket, due))
@@ -316,7 +319,7 @@ class KeyedWorker(JobWorker):
             return
         cause = self._owner.explain_wait(ticket)
         if cause is None or self._reachable_by(ticket.request) is None:
-            self._watch(ticket, now)
+            self._watch(ticket, now, OWNERLESS_TIMEOUT)
         else:
             self._send_back(ticket, Redirect(self._processes.signals.local, cause))
 

@@ -8,6 +8,7 @@ import trio
 from barnacle_trio import Shards, current_node, remote
 from barnacle_trio._calls.shards.placement import place
 from barnacle_trio.testing import MemoryNetwork
+from tests.support.few_shards import few_shards
 
 TENANTS = Shards("tenants", str)
 
@@ -56,6 +57,7 @@ class Cluster:
 
 @asynccontextmanager
 async def open_cluster():
-    async with trio.open_nursery() as nursery:
-        yield Cluster(nursery)
-        nursery.cancel_scope.cancel()
+    with few_shards(16):
+        async with trio.open_nursery() as nursery:
+            yield Cluster(nursery)
+            nursery.cancel_scope.cancel()
