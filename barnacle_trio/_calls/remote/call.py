@@ -87,10 +87,10 @@ class Call:
         kwargs: Mapping[str, Any],
     ) -> None:
         self.caller = caller
-        self.definition = check_function(function, method)
+        definition = self.definition = check_function(function, method)
         self.options = options_of(function)
 
-        dump = self.definition.signature.dump_request
+        dump = definition.signature.dump_request
         try:
             self.request: Any = within_limits(caller.limits, dump, args, kwargs)
         except EncodeError as error:
@@ -101,8 +101,8 @@ class Call:
         # It decides which workers may run the call.
         self.shape: Shape = (
             (len(args), *kwargs)
-            if self.definition.shards is None
-            else self.definition.key_parameter.address_of_call(args, kwargs, self.request)
+            if definition.shards is None
+            else definition.key_parameter.address_of_call(args, kwargs, self.request)
         )
 
     def encode_request(self) -> None:
@@ -306,13 +306,16 @@ class CallJob:
 
     def _submit(self) -> None:
         options = self._options
-        self._route = self._caller.route(options.node)
-        self._route.acquire()
-        submitter = self._submitter = self._route.submitter(self._definition)
+        route = self._route = self._caller.route(options.node)
+        route.acquire()
+        submitter = self._submitter = route.submitter(self._definition)
 
         job = self._job = submitter.create_job(self, None, self._request, options.policy)
-        job.shape = (0,) if self._call is None else self._call.shape
-        job.is_retry = self._call is not None and self._call.is_retry
+        if (call := self._call) is None:
+            job.shape = (0,)
+        else:
+            job.shape = call.shape
+            job.is_retry = call.is_retry
         job.deadline = self._started_at + options.timeout * (1 - TIMEOUT_MARGIN)
         if options.start_timeout < options.timeout:
             self._add_timer(options.start_timeout, self._shed)

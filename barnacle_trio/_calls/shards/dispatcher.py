@@ -1,7 +1,7 @@
 """Decides when a call by key is sent, and to which worker. It extends the dispatcher of jobs."""
 
 import math
-from collections.abc import Callable, Container, Hashable
+from collections.abc import Callable, Container, Hashable, Iterable
 from typing import Any, cast
 
 from barnacle_trio._base.errors import ProcessDown
@@ -55,9 +55,10 @@ class KeyedBacklog(Backlog):
         self._targets[job] = worker
 
     def unassign(self, worker: WorkerLink) -> None:
-        for job in self.ready.pop(worker):
+        jobs = dict.fromkeys(self.ready.pop(worker))
+        for job in jobs:
             del self._targets[job]
-            self.unrouted[job] = None
+        self.unrouted = jobs | self.unrouted  # The older jobs stay ahead.
 
     def stall(self, job: PendingJob) -> None:
         self.stalled.setdefault(address_of(job).shard, {})[job] = None
@@ -121,6 +122,7 @@ class KeyedDispatcher(Dispatcher):
         self._usable: dict[str, WorkerLink] = {}  # By node.
         # It is asked while no worker is in service, since one that is leaving may hold the shard.
         self._last_resort: WorkerLink | None = None
+        self._workers_in_view: object = None  # At the last `_reroute`.
         self._redirect_counts: dict[PendingJob, int] = {}
         self._retry_at = math.inf
         self._stalled_since = math.inf
@@ -191,40 +193,58 @@ class KeyedDispatcher(Dispatcher):
             self._usable = usable
             keyed = self.find_keyed_workers()  # Others would run a call without owning its key.
             self._last_resort = next((w for w in usable.values() if w.pid in keyed), None)
-            for worker in list(self.backlog.ready):
-                self.backlog.unassign(worker)
+            self._reroute()
             self._retry_stalled(now)
+
+    def _reroute(self) -> None:
+        """Choose a worker again for the jobs that wait for a slot."""
+        self._workers_in_view = self.routes.view.workers
+        for worker in list(self.backlog.ready):
+            self.backlog.unassign(worker)
 
     def _send_without_grants(self, now: float) -> None:
         backlog = self.backlog
-        jobs, backlog.unrouted = backlog.unrouted, {}
-        for job in jobs:
-            worker = self._worker_for(job.shape[0])  # type: ignore[index]
-            if worker is None:
-                self._stall(job, now)
-            else:
-                backlog.assign(job, worker)
-
+        offers: dict[WorkerLink, list[PendingJob]] = {}
+        if backlog.ready and self._workers_in_view is not self.routes.view.workers:
+            self._reroute()
         for worker in list(backlog.ready):
-            # The first reply of a worker shows that it could return a job.
-            if worker.has_replied and not (worker.reserved or worker.is_suspect):
-                self._offer(worker, now)
+            while job := backlog.next_for(worker, -math.inf, None):
+                if not self._try_offer(job, worker, offers, now):
+                    break
+
+        unrouted, backlog.unrouted = backlog.unrouted, {}
+        for job in unrouted:
+            target = self._worker_for(address_of(job).shard)
+            if target is None:
+                self._stall(job, now)
+            elif target in backlog.ready or not self._try_offer(job, target, offers, now):
+                backlog.assign(job, target)
+
+        for worker, jobs in offers.items():
+            for group in group_offers(jobs):
+                self._output.send_jobs(worker, None, group)
 
     def _worker_for(self, shard: int) -> WorkerLink | None:
         node = self.routes.node_for(shard, self._usable)
         return self._last_resort if node is None else self._usable.get(node)
 
-    def _offer(self, worker: WorkerLink, now: float) -> None:
-        jobs = []
-        while len(worker.attempts) < worker.slots:
-            job = self.backlog.next_for(worker, -math.inf, None)
-            if job is None or not self._may_offer(job, worker):
-                break
-            self._begin_attempt(job, worker, now)
-            jobs.append(job)
+    def _try_offer(
+        self,
+        job: PendingJob,
+        worker: WorkerLink,
+        offers: dict[WorkerLink, list[PendingJob]],
+        now: float,
+    ) -> bool:
+        """Add a job to ``offers`` if its worker seems to have a free slot. Return True if so."""
+        # Only a worker that has opened the session can return the job.
+        if not worker.has_replied or worker.reserved or worker.is_suspect:
+            return False
+        if len(worker.attempts) >= worker.slots or not self._may_offer(job, worker):
+            return False
 
-        for group in group_offers(jobs):
-            self._output.send_jobs(worker, None, group)
+        self._begin_attempt(job, worker, now)
+        offers.setdefault(worker, []).append(job)
+        return True
 
     def _reserve_at_some(self, now: float) -> float:
         self._reserve(list(self.backlog.ready), now)
@@ -245,6 +265,7 @@ class KeyedDispatcher(Dispatcher):
             self._stalled_since = now
         self.backlog.stall(job)
         self._schedule_retry(job.queued_at, now)
+        self._step_aside([address_of(job).shard], now)
 
     def _schedule_retry(self, waiting_since: float, now: float) -> None:
         delay = min(max((now - waiting_since) * RETRY_FRACTION, MIN_RETRY_DELAY), MAX_RETRY_DELAY)
@@ -267,17 +288,19 @@ class KeyedDispatcher(Dispatcher):
 
         self._schedule_retry(self._stalled_since, now)
         self._check_wait(next(iter(next(iter(stalled.values())))), now)
-        if self.line_group is not None and now >= self._stalled_since + STEP_ASIDE_DELAY:
-            self._step_aside()
+        self._step_aside(stalled, now)
 
-    def _step_aside(self) -> None:
+    def _step_aside(self, shards: Iterable[int], now: float) -> None:
         """Let other functions' calls overtake those whose owner does not serve this function."""
+        if self.line_group is None or now < self._stalled_since + STEP_ASIDE_DELAY:
+            return
+
         servers = self.servers()
-        for shard, jobs in self.backlog.stalled.items():
+        for shard in shards:
             node = self.routes.view.chosen(shard)
             if node is not None and node not in servers:
                 # Newer jobs come last, so the search ends at one that has already stepped aside.
-                for job in reversed(jobs):
+                for job in reversed(self.backlog.stalled[shard]):
                     if not self.routes.step_aside((self.line_group, job.shape), job):
                         break
 

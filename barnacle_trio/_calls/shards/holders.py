@@ -21,7 +21,9 @@ MAX_HOLDERS_BYTES = 2048
 
 def holders_of(request: dict[Any, Any]) -> bytes:
     """Return the tokens that a request carries, separated by spaces."""
-    context = request.get(_CONTEXT)
+    if _CONTEXT not in request:
+        return b""
+    context = request[_CONTEXT]
     tokens = context.get(_NAME) if type(context) is dict else None
     return tokens[-MAX_HOLDERS_BYTES:] if type(tokens) is bytes else b""
 

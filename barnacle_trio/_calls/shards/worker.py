@@ -120,13 +120,17 @@ class _KeyedScheduler(Scheduler):
         Scheduler.offer(self, self._output.admit(requests, now), now)
 
     def add_name_call(self, request: JobRequest) -> None:
-        self._enqueue(self._output.admit([request], trio.current_time()))
+        if self._output.admit([request], trio.current_time()):
+            self.add_admitted(request)
 
     def add_pid_call(self, request: JobRequest, now: float) -> None:
         self.add_name_call(request)
 
     def add_admitted(self, request: JobRequest) -> None:
-        """Queue a job that has waited for its key, and now waits for a slot without a limit."""
+        """Queue a job that has its key, and now waits for a slot without a time limit."""
+        # Suspended turns may be waiting for that key, and hold back top-level jobs meanwhile.
+        if request.lane.level is Level.TOP and self.accepts(request.lane):
+            request.lane = request.lane._replace(level=Level.NESTED)
         self._enqueue([request])
 
     def schedule(self, now: float) -> float:

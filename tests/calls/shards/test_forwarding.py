@@ -158,7 +158,7 @@ async def test_worker_refuses_a_bad_key_of_a_caller_without_shards(
 async def test_owner_with_other_shards_refuses_the_call(cluster, autojump_clock, shards):
     await cluster.worker("a", where, remote(locate, shards=shards))
     caller = await cluster.caller()
-    with pytest.raises(RemoteError, match="different shards.*with the shards 'tenants'"):
+    with pytest.raises(RemoteError, match=r"different shards.*with the shards 'tenants'"):
         await caller.run(versions(locate)[0], "acme")
 
 
@@ -166,7 +166,7 @@ async def test_worker_without_any_shards_gets_no_call_by_key(cluster, autojump_c
     keyed, old = versions(locate)
     await cluster.worker("a", old)
     caller = await cluster.caller()
-    with pytest.raises(JobTimeoutError, match="no connected worker .* has the shards 'tenants'"):
+    with pytest.raises(JobTimeoutError, match=r"no connected worker .* has the shards 'tenants'"):
         await caller.run(keyed.options(timeout=5), "acme")
 
     b = await cluster.worker("b", keyed)

@@ -21,6 +21,7 @@ from barnacle_trio import (
     remote,
 )
 from barnacle_trio._base.propagation import variables
+from barnacle_trio._calls.jobs import scheduler
 from barnacle_trio._calls.remote.call import Call
 from barnacle_trio._calls.shards import worker as worker_module
 from barnacle_trio._node.node import runtime_of
@@ -189,7 +190,7 @@ async def test_start_timeout_covers_the_wait_for_the_key(cluster, autojump_clock
     caller = await cluster.caller()
     start(caller if is_same_caller else a, work, "acme", "first")
     await trio.sleep(1)
-    with trio.fail_after(2.1), pytest.raises(Overloaded, match="within 2 s$"):
+    with trio.fail_after(2.1), pytest.raises(Overloaded, match=r"within 2 s$"):
         await caller.run(work.options(start_timeout=2), "acme", "second")
     await trio.sleep(30)
     assert started == ["first"]
@@ -314,6 +315,21 @@ async def test_nested_calls_need_no_second_slot(cluster, autojump_clock):
         assert await a.run(visit, "x", ["y", "z"]) == ["x", "y", "z"]
 
 
+async def test_call_that_holds_a_key_is_not_held_back_by_nested_calls(
+    cluster, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(scheduler, "SOFT_SUSPENDED_LIMIT", 2)
+    a = await cluster.worker("a", visit)
+    caller = await cluster.caller()
+    start(a, visit, "hot", [], 2)
+    await trio.sleep(0.5)
+    outcomes = [start(caller, visit, "hot", [])]  # It gets the key next.
+    await trio.sleep(0.5)
+    outcomes += [start(caller, visit, key, ["hot"]) for key in "xy"]
+    await trio.sleep(5)
+    assert all(outcomes)
+
+
 @pytest.mark.parametrize("has_successor", [True, False])
 async def test_keys_call_each_others_shards_during_a_drain(cluster, autojump_clock, has_successor):
     workers = [await cluster.worker(name, visit) for name in ("abc" if has_successor else "ab")]
@@ -388,6 +404,21 @@ async def test_calls_follow_a_cordon_and_its_end(cluster, autojump_clock):
     await a.uncordon()
     await trio.sleep(1)
     assert await caller.run(nap, key, 0) == a.name
+
+
+async def test_call_that_waits_for_a_slot_follows_its_key(cluster, autojump_clock):
+    a = await cluster.worker("a", nap.implement(nap, max_concurrent=1))
+    b = await cluster.node("b", [a])
+    caller = await cluster.caller(peers=[a, b])
+    start(caller, nap, key_of(a, b), 60)
+    await trio.sleep(1)
+    await cluster.nursery.start(b.serve, nap)
+    await b.cordon()
+    waiting = start(caller, nap, key_of(b, a), 0)
+    await trio.sleep(1)
+    await b.uncordon()
+    await trio.sleep(2)
+    assert [job.node for job in waiting] == [b.name]
 
 
 async def test_hand_over_cancels_an_overdue_call(cluster, autojump_clock):
@@ -474,7 +505,7 @@ async def test_timeout_says_that_no_worker_is_in_service(cluster, autojump_clock
     a = await cluster.worker("a", where)
     caller = await cluster.caller()
     await a.cordon()
-    with pytest.raises(JobTimeoutError, match="cordoned|in service"):
+    with pytest.raises(JobTimeoutError, match=r"cordoned|in service"):
         await caller.run(where.options(timeout=5), "acme")
 
     cluster.nursery.start_soon(delayed, a.uncordon)
@@ -490,7 +521,7 @@ async def test_call_waits_until_the_owner_serves_its_function(cluster, autojump_
     with pytest.raises(JobTimeoutError, match=cause):
         await caller.run(nap.options(timeout=1), key, 0)
 
-    waiting = start(caller, nap, key, 0)
+    waiting, *_others = [start(caller, nap, key, 0) for _ in range(50)]
     with trio.fail_after(2), caplog.at_level(logging.WARNING):
         assert await caller.run(where, key) == a.name  # It is not held up for ever.
     await trio.sleep(5)
