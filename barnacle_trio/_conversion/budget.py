@@ -10,10 +10,8 @@ from typing import Any
 
 from barnacle_trio.etf import EncodeError, Limits
 from barnacle_trio.etf._encode import too_large_error
-from barnacle_trio.etf._errors import too_many_elements
+from barnacle_trio.etf._errors import NO_LIMITS, too_many_elements
 from .errors import ConversionError
-
-NO_LIMITS = Limits(max_bytes=2**62, max_elements=2**62)
 
 # Shorter binaries are not counted, to save time. The limit on elements bounds their number.
 MIN_COUNTED_BYTES = 64
@@ -71,11 +69,11 @@ def within_limits[T](limits: Limits, function: Callable[..., T], /, *args: Any) 
         current_budget.reset(token)
 
 
-def without_limits[T](function: Callable[[Any], T], value: Any) -> T:
-    """Call ``function(value)``, and do not count the terms that it creates."""
+def without_limits[T](function: Callable[..., T], /, *args: Any) -> T:
+    """Call ``function(*args)``, and do not count the terms that it creates."""
     token = current_budget.set(None)
     try:
-        return function(value)
+        return function(*args)
     finally:
         current_budget.reset(token)
 
@@ -92,6 +90,19 @@ def spend_bytes(count: int) -> None:
         budget.bytes -= count
         if budget.bytes < 0:
             raise too_large_error(budget.limits, budget.limits.max_bytes - budget.bytes)
+
+
+def pack_within_budget(pack: Callable[[Any, int, int], tuple[Any, int, int]], items: Any) -> Any:
+    """Let a compiled loop encode as many ``items`` as fit the budget, and return its result.
+
+    The loop reports what to spend, because it discards the item at which it stops.
+    """
+    if (budget := current_budget.get()) is None:
+        return None
+    packed, elements, size = without_limits(pack, items, budget.elements, budget.bytes)
+    budget.elements -= elements
+    budget.bytes -= size
+    return packed
 
 
 def counted[T](items: Iterable[T]) -> Iterable[T]:

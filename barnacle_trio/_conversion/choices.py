@@ -7,10 +7,12 @@ from typing import Any, get_args
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.formatting import cut_middle
 from barnacle_trio.etf import Atom
+from barnacle_trio.etf import _speed as compiled
 from .base import Conversion, Resolver, Shape, decoded_atom, shape_of
 from .errors import mismatch
 from .hints import name_of
 from .scalars import from_numpy_scalar
+from .steps import add_shortcuts
 from .subclasses import as_exactly, built_in_base
 
 
@@ -50,7 +52,9 @@ def enum_conversion(cls: type[Enum], _resolver: Resolver) -> Conversion:
         except KeyError:
             raise mismatch(cls.__name__, term, f"send one of the atoms {choices}") from None
 
-    return Conversion(cls.__name__, dump, load, {cls}, set(members))
+    conversion = Conversion(cls.__name__, dump, load, {cls}, set(members))
+    pairs = [(member, terms[member.name]) for member in cls]
+    return add_shortcuts(conversion, compiled.ChoiceLoop, pairs)
 
 
 def literal_conversion(annotation: Any, resolver: Resolver) -> Conversion:
@@ -82,4 +86,6 @@ def literal_conversion(annotation: Any, resolver: Resolver) -> Conversion:
         raise mismatch(name, term)
 
     also_loads = {Atom} if str in classes else set()
-    return Conversion(name, dump, load, classes, set(values), also_loads, is_literal=True)
+    conversion = Conversion(name, dump, load, classes, set(values), also_loads, is_literal=True)
+    pairs = [(value, term) for (_cls, value), term in terms.items()]
+    return add_shortcuts(conversion, compiled.ChoiceLoop, pairs)

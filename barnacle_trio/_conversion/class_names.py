@@ -18,8 +18,10 @@ from typing import Any
 
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio.etf import Atom, Map
+from barnacle_trio.etf import _speed as compiled
 from .base import Conversion, decoded_atom
 from .errors import ConversionError, quote
+from .steps import DUMPING, LOADING
 from .unset_fields import PYTHON, UNSET
 
 
@@ -42,7 +44,9 @@ def with_class_name(record: Conversion) -> Conversion:
     # These functions run for every record, so they avoid further calls in the usual cases.
 
     def dump(value: Any) -> Any:
-        term = dump_fields(value)
+        return add_label(dump_fields(value))
+
+    def add_label(term: Any) -> Any:
         if UNSET not in term:
             term[PYTHON] = name if len(term) == full_size else name_and_fields
             return term
@@ -85,7 +89,12 @@ def with_class_name(record: Conversion) -> Conversion:
                 f"{removed[0]!r}: add and remove fields in separate deployments"
             )
 
-    return dataclasses.replace(record, dump=dump, load=load)
+    labelling = (PYTHON, name, add_label)
+    return dataclasses.replace(
+        record,
+        dump=compiled.named_record_converter(dump, DUMPING, dump_fields, *labelling),
+        load=compiled.named_record_converter(load, LOADING, load_fields, *labelling),
+    )
 
 
 def _with_flags(term: Any, unset: list[Any]) -> dict[Any, Any]:

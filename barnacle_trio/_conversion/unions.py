@@ -9,6 +9,7 @@ from typing import Any, Literal, get_args, get_origin
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.formatting import cut_middle
 from barnacle_trio.etf import Atom
+from barnacle_trio.etf._speed import loop_of
 from .base import MISSING, STRUCT, Conversion, Resolver, Shape, decoded_atom, is_map, shape_of
 from .errors import ConversionError, mismatch, quote
 from .hints import is_subclass, name_of, union_members
@@ -57,8 +58,9 @@ def _optional(name: str, other: Conversion, resolver: Resolver) -> Conversion:
     def load(term: Any) -> Any:
         return None if term is None else other.load(term)
 
-    # The term of a string or a float is never None, so it needs no check.
-    mark_optional(dump, unless_none=other.dump if other.dump in USUAL_INPUTS else dump)
+    # A type that the compiled code knows needs no check: if it can be None, it has that shape.
+    is_known = other.dump in USUAL_INPUTS or loop_of(other.dump) is not None
+    mark_optional(dump, unless_none=other.dump if is_known else dump)
     mark_optional(load, unless_none=other.load)
     resolver.when_resolved(check_shapes)
     unchanged = other.unchanged or NoneType

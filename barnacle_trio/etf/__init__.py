@@ -34,7 +34,8 @@ bytes: a term can have several encodings, and `encode` always chooses the same o
 # the terms            `_terms.py`, `_tags.py`
 # the reference codec  `_encode.py`; `_decode.py` with `_scalars.py`; `_split.py` avoids the copy of
 #                      a large binary
-# the compiled codec   `_quick.pyx`; `_speed.py` loads it, if it is built and enabled
+# the compiled codec   `_quick.pyx`, which includes the files in `_compiled/`; `_speed.py` loads it,
+#                      if it is built and enabled
 # errors and limits    `_errors.py`; `_position.py` finds the value that could not be encoded
 
 from barnacle_trio._base import exports as _exports

@@ -87,5 +87,6 @@ def annotation_error(annotation, style="elixir"):
 
 def use_python_loops(monkeypatch):
     """Create conversions without the compiled loops. The registry's cache must be replaced too."""
-    for name in ("record_dumper", "record_loader", "sequence_converter", "text_dict_converter"):
+    records = ("record_dumper", "record_loader", "named_record_converter")
+    for name in (*records, "sequence_converter", "text_dict_converter"):
         monkeypatch.setattr(_speed, name, lambda convert, *_: convert)

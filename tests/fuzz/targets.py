@@ -2,7 +2,18 @@
 
 from collections import namedtuple
 
-from tests.fuzz import compiled, epmd, frames, gossip, handshake, kubernetes, names, parts, terms
+from tests.fuzz import (
+    compiled,
+    epmd,
+    frames,
+    gossip,
+    handshake,
+    kubernetes,
+    names,
+    parts,
+    records,
+    terms,
+)
 
 Target = namedtuple("Target", ["one_input", "seeds"])
 """``one_input`` raises only if it finds a bug. ``seeds`` returns the initial corpus."""
@@ -19,6 +30,7 @@ PARSERS = {
         "compiled_parts": Target(parts.encoding, parts.encoding_seeds),
         "compiled_split": Target(parts.decoding, parts.decoding_seeds),
     },
+    "records, compiled": {"compiled_records": Target(records.one_input, records.seeds)},
     "messages, compiled": {
         "compiled_delivery": Target(compiled.deliveries, compiled.delivery_seeds),
     },

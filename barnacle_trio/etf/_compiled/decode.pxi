@@ -69,6 +69,46 @@ cdef inline uint32_t u32(const unsigned char* q) noexcept nogil:
     return (<uint32_t>q[0] << 24) | (<uint32_t>q[1] << 16) | (<uint32_t>q[2] << 8) | q[3]
 
 
+cdef inline double f64(const unsigned char* q) noexcept nogil:
+    cdef uint64_t bits = (<uint64_t>u32(q) << 32) | u32(q + 4)
+    cdef double number
+
+    memcpy(&number, &bits, 8)
+    return number
+
+
+cdef inline bint are_equal(const char* a, const char* b, size_t size) noexcept:
+    """Compare bytes. For the size of a typical atom, two overlapping loads save the call."""
+    if 4 <= size <= 8:
+        return not (memcmp(a, b, 4) or memcmp(a + size - 4, b + size - 4, 4))
+    if 8 < size <= 16:
+        return not (memcmp(a, b, 8) or memcmp(a + size - 8, b + size - 8, 8))
+    return not memcmp(a, b, size)
+
+
+cdef inline bint skip_bytes(DecodeCursor* r, const char* expected, Py_ssize_t size) noexcept:
+    """Advance past these bytes, if they come next."""
+    if size > r.size - r.offset or not are_equal(<const char*>r.p + r.offset, expected, size):
+        return False
+    r.offset += size
+    return True
+
+
+cdef inline bint skip_wire(DecodeCursor* r, bytes wire) noexcept:
+    return skip_bytes(r, PyBytes_AS_STRING(wire), PyBytes_GET_SIZE(wire))
+
+
+cdef inline Py_ssize_t read_header(DecodeCursor* r, unsigned char tag) noexcept:
+    """Advance past this tag and return its size, or return -1 if that cannot fit the data."""
+    cdef const unsigned char* q = r.p + r.offset
+    cdef Py_ssize_t available = r.size - r.offset
+
+    if available < 5 or q[0] != tag or u32(q + 1) > <size_t>(available - 5):
+        return -1
+    r.offset += 5
+    return u32(q + 1)
+
+
 cdef inline bint enter_container(DecodeCursor* r, Py_ssize_t count) noexcept nogil:
     """Enter a container of ``count`` terms. Returns whether it fits the data and the limits."""
     r.elements -= count
@@ -122,7 +162,7 @@ cdef inline object lookup_atom(DecodeCursor* r, const unsigned char* q, Py_ssize
     if size > 2:
         hash_value += q[2] * 17
     slot = &atom_slots[hash_value % ATOM_SLOT_COUNT]
-    if slot.size == size and not memcmp(slot.text, q, size):
+    if slot.size == size and are_equal(slot.text, <const char*>q, size):
         return <object>slot.value
     wire = PyBytes_FromStringAndSize(<const char*>q, size)
     value = PyDict_GetItem(cached_atoms, wire)
@@ -269,8 +309,7 @@ cdef object read_value(DecodeCursor* r, bytes data, object limits):
     if tag == NEW_FLOAT_EXT:
         if available < 9:
             return no_term
-        bits = (<uint64_t>u32(q + 1) << 32) | u32(q + 5)
-        memcpy(&number, &bits, 8)
+        number = f64(q + 1)
         if not isfinite(number):
             return no_term
         r.offset += 9
@@ -459,9 +498,28 @@ cdef object read_tuple(DecodeCursor* r, bytes data, object limits, Py_ssize_t co
     return items
 
 
+cdef inline int start_decoding(
+    DecodeCursor* r, bytes data, Py_ssize_t offset, Py_ssize_t end, object limits
+) except -1:
+    """Set up a cursor for ``data[offset:end]``. The caller must end with `finish_term`."""
+    sync_atom_slots()
+    load_limits(limits)
+    r.p = <const unsigned char*>PyBytes_AS_STRING(data)
+    r.size = end
+    r.offset = offset
+    r.elements = c_limits.elements
+    r.depth = c_limits.depth
+    r.bignum_bytes = c_limits.bignum_bytes
+    r.limits = <PyObject*>limits
+    r.new_entries = NULL
+    r.binary = NULL
+    r.binary_offset = -1
+    return 0
+
+
 cdef object decode_range(
     bytes data, Py_ssize_t offset, Py_ssize_t end, object limits, Py_ssize_t* after,
-    bytes binary=None, Py_ssize_t binary_offset=-1,
+    bytes binary=None, Py_ssize_t binary_offset=-1, object layout=None,
 ):
     """Decode a term in ``data[offset:end]`` and store its end in ``after``, or return `NO_TERM`."""
     cdef DecodeCursor r
@@ -469,24 +527,15 @@ cdef object decode_range(
     cdef Py_ssize_t max_bytes
     cdef bint gc_was_enabled
 
-    r.p = <const unsigned char*>PyBytes_AS_STRING(data)
-    r.size = end
-    r.offset = offset
-    load_limits(limits)
+    start_decoding(&r, data, offset, end, limits)
     max_bytes = c_limits.max_bytes  # Copy it: another thread may load other limits meanwhile.
-    r.elements = c_limits.elements
-    r.depth = c_limits.depth
-    r.bignum_bytes = c_limits.bignum_bytes
-    r.limits = <PyObject*>limits
-    r.new_entries = NULL
     r.binary = <PyObject*>binary
     r.binary_offset = binary_offset
-    sync_atom_slots()
 
     # A term has no cycles, so its many allocations should not provoke a search for them.
     gc_was_enabled = end - offset > LARGE_BINARY_BYTES and PyGC_Disable()
     try:
-        value = read_value(&r, data, limits)
+        value = read_value(&r, data, limits) if layout is None else read_or_skip(&r, data, layout)
     except Exception:  # Raised by a Python reader, a hash or a comparison.
         value = no_term
     finally:
@@ -521,8 +570,11 @@ def read_around(bytes data, bytes binary, Py_ssize_t binary_offset, object limit
     return None if value is no_term else (value, after)
 
 
-def read_whole(object data, object limits):
-    """Decode a complete term with its version byte, or return `NO_TERM`."""
+def read_whole(object data, object limits, object layout=None):
+    """Decode a complete term with its version byte, or return `NO_TERM`.
+
+    For ``layout``, see `read_or_skip`.
+    """
     cdef Py_ssize_t after = 0, size
 
     if type(data) is not bytes:
@@ -530,5 +582,5 @@ def read_whole(object data, object limits):
     size = PyBytes_GET_SIZE(data)
     if size < 2 or <unsigned char>PyBytes_AS_STRING(data)[0] != VERSION_BYTE:
         return no_term
-    value = decode_range(data, 1, size, limits, &after)
+    value = decode_range(data, 1, size, limits, &after, None, -1, layout)
     return value if after == size else no_term

@@ -42,10 +42,22 @@ cdef bint grow(EncodeBuffer* w, Py_ssize_t more) noexcept:
     return True
 
 
+cdef inline void copy_bytes(unsigned char* to, const unsigned char* source, size_t size) noexcept:
+    """Like `memcpy`. For the size of a typical key, two overlapping moves save the call."""
+    if 4 <= size <= 8:
+        memcpy(to, source, 4)
+        memcpy(to + size - 4, source + size - 4, 4)
+    elif 8 < size <= 16:
+        memcpy(to, source, 8)
+        memcpy(to + size - 8, source + size - 8, 8)
+    else:
+        memcpy(to, source, size)
+
+
 cdef inline bint append_bytes(EncodeBuffer* w, const void* source, Py_ssize_t size) noexcept:
     if size > w.capacity - w.size and not grow(w, size):
         return False
-    memcpy(w.p + w.size, source, size)
+    copy_bytes(w.p + w.size, <const unsigned char*>source, size)
     w.size += size
     return True
 
@@ -226,6 +238,12 @@ cdef bint write_value(EncodeBuffer* w, object term) except -1:
 
     if kind is encoded_type:
         return append_wire(w, term.wire)
+
+    if kind is PackedList:
+        return (<PackedList>term).write(w)
+
+    if kind is unread_type:
+        return write_value(w, unpack_list(term))
 
     if kind is improper_type:
         size = len(<tuple?>term.elements)

@@ -9,12 +9,21 @@ cdef class RecordLoop(Loop):
     cdef object unset, flags_key
 
     def __init__(self, fallback, direction, steps, unset):
+        cdef Step field
+
         Loop.__init__(self, fallback, direction)
         self.fields = tuple([Step(*step) for step in steps])
         self.size = len(self.fields)
         self.template = dict.fromkeys([self.result_key(i) for i in range(self.size)])
         self.unset = unset
         self.flags_key = None if unset is None else unset.key
+        self.has_direct_fields = True
+        layout = {}
+        for field in self.fields:
+            self.has_direct_fields &= field.is_direct and field.key_wire is not None
+            if field.key_wire is not None and field.loop is not None and field.loop.layout:
+                layout[field.key] = field.loop.layout
+        self.layout = layout or None
 
     @cython.final
     cdef inline object source_key(self, Py_ssize_t i):
@@ -44,18 +53,18 @@ cdef class RecordLoop(Loop):
         return in_order
 
     @cython.final
-    cdef int convert_fields(self, PyObject** items, Py_ssize_t* unspent) except -1:
+    cdef int convert_fields(self, PyObject** items, Progress* progress) except -1:
         """Replace each item with the result of its field's conversion."""
         cdef Py_ssize_t i = 0
 
         try:
             for i in range(self.size):
                 if not (<Step>self.fields[i]).keeps(<object>items[i]):
-                    set_item(items, i, (<Step>self.fields[i]).run(<object>items[i], unspent))
+                    set_item(items, i, (<Step>self.fields[i]).run(<object>items[i], progress))
         except self.error_type as error:
             error._prepend_name((<Step>self.fields[i]).name)
             raise
-        return self.count(2 * self.size, unspent)
+        return self.count(2 * self.size, progress)
 
     @cython.final
     cdef dict fill_dict(self, dict result, PyObject** items):
@@ -87,8 +96,11 @@ cdef class RecordDumper(RecordLoop):
         self.has_plain_fields = record.has_plain_fields
         self.requires_flags = requires_flags
         self.template_with_flags = self.template | {self.flags_key: None}
+        if self.is_model and not self.has_plain_fields:  # Reading a field may run user code.
+            self.has_direct_fields = False
+        self.is_direct = self.has_direct_fields
 
-    cdef object run(self, object value, Py_ssize_t* unspent):
+    cdef object run(self, object value, Progress* progress):
         cdef PyObject** items = new_items(self.size)
         cdef dict term
 
@@ -97,7 +109,7 @@ cdef class RecordDumper(RecordLoop):
                 return self.fallback(value)
             if self.check is not None and self.may_fail_check(value):
                 self.check(value)
-            self.convert_fields(items, unspent)
+            self.convert_fields(items, progress)
             flags = None if self.unset is None else self.unset_flags(value)
             if flags is None:
                 return self.fill_dict(self.template.copy(), items)
@@ -107,10 +119,46 @@ cdef class RecordDumper(RecordLoop):
         finally:
             free_items(items, self.size)
 
+    cdef bint write(self, Packer* packer, object value) except -1:
+        return self.write_map(packer, value, None)
+
+    cdef bint write_map(self, Packer* packer, object value, NamedRecordLoop named) except -1:
+        cdef PyObject** items = new_items(self.size)
+        cdef EncodeBuffer* w = &packer.buffer
+        cdef bytes flags
+        cdef bint has_last_entry
+        cdef Py_ssize_t i
+
+        try:
+            if not self.read_fields(value, items):
+                return False
+            if self.check is not None and self.may_fail_check(value):
+                return False
+            flags = None if self.unset is None else self.unset_flags(value)
+            has_last_entry = flags is not None or named is not None
+            if not open_packed(packer, MAP_EXT, self.size + has_last_entry, 2 * self.size):
+                return False
+            for i in range(self.size):
+                if not append_wire(w, (<Step>self.fields[i]).key_wire):
+                    return False
+                if not (<Step>self.fields[i]).write(packer, <object>items[i]):
+                    return False
+            if named is not None:
+                if not append_entry(w, named.key, named.label_for(flags)):
+                    return False
+            elif flags is not None and not append_entry(w, self.flags_key, flags):
+                return False
+            w.depth += 1
+            return True
+        finally:
+            free_items(items, self.size)
+
     cdef bint may_fail_check(self, object value) except -1:
         """Return False if the record certainly passes its check, to save the call."""
         if self.is_model:  # The check of a model looks only for extra fields.
             return bool(get_slot(value, "__pydantic_extra__"))
+        if self.is_dict:  # That of a `TypedDict` looks only for further keys.
+            return len(value) != self.size
         if not self.class_attributes:
             return True
         for name in <dict?>value.__dict__:  # A class can have many more constants than fields.
@@ -154,6 +202,12 @@ cdef class RecordDumper(RecordLoop):
         return flags
 
 
+cdef bint append_entry(EncodeBuffer* w, object key, object term) except -1:
+    """Append a key and a term, for which the budget has not been charged, to a map."""
+    w.elements -= 2
+    return w.elements >= 0 and write_value(w, key) and write_value(w, term)
+
+
 cdef bytes zero_bytes(Py_ssize_t size):
     """Return a new object, which may be modified until it is shared."""
     cdef bytes data = PyBytes_FromStringAndSize(NULL, size)
@@ -178,11 +232,14 @@ cdef class RecordLoader(RecordLoop):
         self.create_from_args = record.create_from_args
         self.raise_rejected = raise_rejected
         self.may_change_fields = record.may_change_fields
+        # An inner record is discarded if a later field of the outer one is declined.
+        has_finalizer = any([hasattr(cls, "__del__") for cls in record.classes])
+        self.is_direct = self.has_direct_fields and not (self.may_change_fields or has_finalizer)
         if self.unset is not None:
             for field in self.fields:
                 field.default = self.unset.defaults.get(field.name, no_term)
 
-    cdef object run(self, object term, Py_ssize_t* unspent):
+    cdef object run(self, object term, Progress* progress):
         cdef PyObject** items = new_items(self.size)
         cdef Py_ssize_t in_order
 
@@ -200,14 +257,79 @@ cdef class RecordLoader(RecordLoop):
             ):
                 return self.fallback(term)
 
-            self.convert_fields(items, unspent)
-            if flags is not None:
-                return self.create_with_unset(term, items, <bytes>flags)
-            if self.create_from_args is not None:
-                return self.call_constructor(None, items)
-            return self.call_constructor(self.fill_dict(self.template.copy(), items), items)
+            self.convert_fields(items, progress)
+            instance = self.create_instance(items, <bytes>flags)
+            return self.fallback(term) if instance is no_term else instance
         finally:
             free_items(items, self.size)
+
+    cdef object read(self, DecodeCursor* r, bytes data):
+        cdef PyObject** items = new_items(self.size)
+
+        try:
+            flags = self.read_fields(r, data, items)
+            return no_term if flags is no_term else self.create_instance(items, <bytes>flags)
+        finally:
+            free_items(items, self.size)
+
+    cdef object load_next(self, DecodeCursor* r, bytes data, bint* is_direct, Progress* progress):
+        """Like `read`, but it never declines, so the record's constructor may have side effects.
+
+        It clears ``is_direct`` if it needs a term, because the next records probably do too.
+        """
+        cdef PyObject** items = new_items(self.size)
+        cdef DecodeCursor start = r[0]
+
+        flags = instance = no_term
+        try:
+            try:
+                if is_direct[0]:
+                    flags = self.read_fields(r, data, items)
+            except Exception:
+                pass  # `run` raises it again, with its position.
+            if flags is not no_term:
+                self.count(2 * self.size, progress)
+                instance = self.create_instance(items, <bytes>flags)
+        finally:
+            free_items(items, self.size)
+        if instance is not no_term:
+            return instance
+
+        is_direct[0] = False
+        r.offset, r.elements, r.depth = start.offset, start.elements, start.depth
+        term = read_value(r, data, <object>r.limits)
+        if term is no_term:  # The term is valid, so nothing else can have failed.
+            raise MemoryError
+        return self.run(term, progress) if flags is no_term else self.fallback(term)
+
+    cdef object read_fields(self, DecodeCursor* r, bytes data, PyObject** items):
+        """Convert a map that has exactly these fields. Return its flags or None, or `NO_TERM`."""
+        cdef Py_ssize_t size = read_header(r, MAP_EXT), i
+
+        if size != self.size and (size != self.size + 1 or self.unset is None):
+            return no_term
+        for i in range(self.size):
+            if not skip_wire(r, (<Step>self.fields[i]).key_wire):
+                return no_term
+            item = (<Step>self.fields[i]).read(r, data)
+            if item is no_term:
+                return no_term
+            set_item(items, i, item)
+        if size == self.size:
+            return None
+
+        if not skip_wire(r, atom_wire(self.flags_key)):
+            return no_term
+        flags = read_value(r, data, <object>r.limits)
+        return flags if type(flags) is bytes and len(<bytes>flags) == self.size else no_term
+
+    cdef object create_instance(self, PyObject** items, bytes flags):
+        """Create the record from its converted fields, or return `NO_TERM`."""
+        if flags is not None:
+            return self.create_with_unset(items, flags)
+        if self.create_from_args is not None:
+            return self.call_constructor(None, items)
+        return self.call_constructor(self.fill_dict(self.template.copy(), items), items)
 
     cdef object call_constructor(self, dict values, PyObject** items):
         """Create an instance from ``values``, or if that is None, from positional arguments."""
@@ -218,7 +340,7 @@ cdef class RecordLoader(RecordLoop):
         except Exception as error:
             self.raise_rejected(self.name, error, items_as_tuple(items, self.size))
 
-    cdef object create_with_unset(self, object term, PyObject** items, bytes flags):
+    cdef object create_with_unset(self, PyObject** items, bytes flags):
         """Create a model, with the equivalents of `UnsetFields.omit_defaults` and `restore`."""
         cdef const char* is_unset = PyBytes_AS_STRING(flags)
         cdef dict values = {}, others = None
@@ -241,10 +363,8 @@ cdef class RecordLoader(RecordLoop):
             return self.call_constructor(values, items)
         try:
             instance = self.create(values)
-        except Exception:
-            instance = no_term
-        if instance is no_term:  # The default of an unset field need not be a valid input.
-            return self.fallback(term)
+        except Exception:  # The default of an unset field need not be a valid input.
+            return no_term
 
         if self.may_change_fields:
             self.unset.restore(instance, others)
@@ -255,12 +375,59 @@ cdef class RecordLoader(RecordLoop):
         return instance
 
 
-def sequence_converter(*args):
-    return SequenceLoop(*args).convert
+@cython.final
+cdef class NamedRecordLoop(Loop):
+    """The equivalent of `with_class_name` in _conversion/class_names.py, around another loop."""
+
+    cdef RecordLoop record
+    cdef object key, name, add_label
+
+    def __init__(self, fallback, direction, record, key, name, add_label):
+        Loop.__init__(self, fallback, direction)
+        self.record, self.key, self.name, self.add_label = record, key, name, add_label
+        if self.is_dump:  # These terms arrive in messages, which have been decoded.
+            self.is_direct = self.has_direct_fields = self.record.has_direct_fields
+            self.layout = self.record.layout
+
+    cdef object run(self, object item, Progress* progress):
+        cdef dict term
+
+        if not self.is_dump:
+            is_usual = type(item) is dict and self.is_complete(<dict>item)
+            return self.record.run(item, progress) if is_usual else self.fallback(item)
+
+        term = <dict?>self.record.run(item, progress)
+        if len(term) != self.record.size or self.record.unset and self.record.flags_key in term:
+            return self.add_label(term)
+        term[self.key] = self.name
+        return term
+
+    cdef bint is_complete(self, dict term) except -1:
+        """Return whether a map names this class, and has all of its fields."""
+        cdef Step field
+
+        label = term.get(self.key)
+        if type(label) is not bytes or label != self.name:
+            return False
+        for field in self.record.fields:
+            if field.key not in term:
+                return False
+        return True
+
+    cdef bint write(self, Packer* packer, object value) except -1:
+        return (<RecordDumper?>self.record).write_map(packer, value, self)
+
+    cdef object label_for(self, bytes flags):
+        if flags is None:
+            return self.name
+        return [self.name, *compress(self.record.template, flags)]
 
 
-def text_dict_converter(*args):
-    return TextDictLoop(*args).convert
+def named_record_converter(convert, direction, convert_fields, *args):
+    record = loop_of(convert_fields)
+    if not isinstance(record, RecordLoop):
+        return convert
+    return NamedRecordLoop(convert, direction, record, *args).convert
 
 
 def record_dumper(*args):
