@@ -16,7 +16,16 @@ from barnacle_trio.etf._speed import COMPILED
 from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
 from tests.benchmarks.compare.programs import COOKIE, HOST, START_TIMEOUT
 from tests.benchmarks.compare.settings import SETTING, start_tracing, with_bare_spans
-from tests.benchmarks.compare.values import ORDER, Model, Order, Row, discount, orders
+from tests.benchmarks.compare.values import (
+    ORDER,
+    Invoice,
+    InvoiceModel,
+    Model,
+    Order,
+    Row,
+    discount,
+    orders,
+)
 from tests.benchmarks.compare.workloads import CHUNK_SIZE
 
 OPTIONS = {"cookie": COOKIE, "max_message": 256 << 20}
@@ -71,6 +80,16 @@ def models(value: list[Model]) -> list[Model]:
 
 
 @remote
+def invoices(value: list[Invoice]) -> list[Invoice]:
+    return value
+
+
+@remote
+def invoice_models(value: list[InvoiceModel]) -> list[InvoiceModel]:
+    return value
+
+
+@remote
 def array(value: np.ndarray) -> np.ndarray:
     return value
 
@@ -98,6 +117,8 @@ FUNCTIONS = {
         coroutine_length,
         rows,
         models,
+        invoices,
+        invoice_models,
         array,
     )
 }

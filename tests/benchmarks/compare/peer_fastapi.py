@@ -1,6 +1,7 @@
 """FastAPI, served by uvicorn with uvloop and httptools, and called with httpx."""
 
 import json
+from functools import partial
 
 import fastapi
 import httpx
@@ -10,10 +11,13 @@ from fastapi.responses import StreamingResponse
 
 from tests.benchmarks.compare.clients import BlockingClient
 from tests.benchmarks.compare.programs import HOST, wait_for_port
-from tests.benchmarks.compare.values import Model, Order, discount, orders
+from tests.benchmarks.compare.values import InvoiceModel, Model, Order, discount, orders
 
 PORT = 28003
-MODELS = pydantic.TypeAdapter(list[Model])
+ADAPTERS = {
+    "models": pydantic.TypeAdapter(list[Model]),
+    "invoice_models": pydantic.TypeAdapter(list[InvoiceModel]),
+}
 
 app = fastapi.FastAPI()
 
@@ -25,6 +29,11 @@ async def post_discount(order: Order) -> Order:
 
 @app.post("/models")
 async def post_models(value: list[Model]) -> list[Model]:
+    return value
+
+
+@app.post("/invoice_models")
+async def post_invoice_models(value: list[InvoiceModel]) -> list[InvoiceModel]:
     return value
 
 
@@ -42,15 +51,16 @@ class Client(BlockingClient):
         self.http = httpx.Client(base_url=f"http://{HOST}:{PORT}", timeout=120)
 
     def caller(self, function):
-        return self.send_models if function == "models" else self.discount
+        return partial(self.send_models, function) if function in ADAPTERS else self.discount
 
     def discount(self, order):
         return Order(**self.http.post("/discount", json=vars(order)).json())
 
-    def send_models(self, value):
+    def send_models(self, function, value):
+        adapter = ADAPTERS[function]
         headers = {"content-type": "application/json"}
-        response = self.http.post("/models", content=MODELS.dump_json(value), headers=headers)
-        return MODELS.validate_json(response.content)
+        response = self.http.post(f"/{function}", content=adapter.dump_json(value), headers=headers)
+        return adapter.validate_json(response.content)
 
     def items(self, _function, count):
         with self.http.stream("GET", "/items", params={"count": count}) as response:

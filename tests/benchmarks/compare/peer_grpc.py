@@ -5,15 +5,22 @@ Its servers work on small messages directly. Lists of records are converted from
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, date, datetime
+from uuid import UUID
 
 import grpc
 import numpy as np
 
 from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
-from tests.benchmarks.compare.grpc_messages import BlobMessage, OrderMessage, RowsMessage
+from tests.benchmarks.compare.grpc_messages import (
+    BlobMessage,
+    InvoicesMessage,
+    OrderMessage,
+    RowsMessage,
+)
 from tests.benchmarks.compare.programs import HOST, wait_for_port
 from tests.benchmarks.compare.settings import PORT_OFFSET, SETTING, read_pem, start_tracing
-from tests.benchmarks.compare.values import Order, Row
+from tests.benchmarks.compare.values import Address, Invoice, Order, Row, Status
 from tests.benchmarks.compare.workloads import GRPC_PORT, THREADS
 
 PORT = GRPC_PORT + PORT_OFFSET
@@ -25,6 +32,7 @@ METHODS = {
     "lengths": ("stream_stream", BlobMessage),
     "items": ("unary_stream", OrderMessage),
     "rows": ("unary_unary", RowsMessage),
+    "invoices": ("unary_unary", InvoicesMessage),
     "array": ("unary_unary", BlobMessage),
 }
 
@@ -84,6 +92,38 @@ def decode_rows(message):
     return [Row(row.id, row.name, row.price, row.active) for row in message.rows]
 
 
+def encode_invoices(invoices):
+    return InvoicesMessage(
+        invoices=[
+            {
+                "id": invoice.id.bytes,
+                "status": invoice.status.value,
+                "created": invoice.created.timestamp(),
+                "address": vars(invoice.address),
+                "due": invoice.due and invoice.due.toordinal(),
+                "tags": invoice.tags,
+                "cents": invoice.cents,
+            }
+            for invoice in invoices
+        ]
+    )
+
+
+def decode_invoices(message):
+    return [
+        Invoice(
+            UUID(bytes=invoice.id),
+            Status(invoice.status),
+            datetime.fromtimestamp(invoice.created, UTC),
+            Address(invoice.address.city, invoice.address.postcode or None),
+            date.fromordinal(invoice.due) if invoice.due else None,
+            list(invoice.tags),
+            invoice.cents,
+        )
+        for invoice in message.invoices
+    ]
+
+
 def encode_array(array):
     return BlobMessage(data=array.tobytes())
 
@@ -112,6 +152,7 @@ class Client(BlockingClient):
         stub, encode, decode = {
             "plain": (self.stubs["one"], encode_order, decode_order),
             "rows": (self.stubs["rows"], encode_rows, decode_rows),
+            "invoices": (self.stubs["invoices"], encode_invoices, decode_invoices),
             "array": (self.stubs["array"], encode_array, decode_array),
         }[function]
         return lambda value: decode(stub(encode(value)))
@@ -149,6 +190,7 @@ def server():
         lengths=lambda requests, _: map(length, requests),
         items=lambda request, _: orders(request.cents),
         rows=lambda message, _: encode_rows(decode_rows(message)),
+        invoices=lambda message, _: encode_invoices(decode_invoices(message)),
         array=lambda message, _: encode_array(decode_array(message)),
     )
     running = grpc.server(ThreadPoolExecutor(THREADS), handlers, options=OPTIONS)
