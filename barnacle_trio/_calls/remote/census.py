@@ -7,7 +7,7 @@ of the workers that this node has never met. So nodes tell each other what they 
 import logging
 from collections.abc import Collection, Container
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from barnacle_trio._base.anonymous_names import is_client_name
 from barnacle_trio._base.containers import BoundedDict
@@ -15,13 +15,16 @@ from barnacle_trio._base.errors import ConnectError, ProcessDown
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import Connection
-from barnacle_trio._beam.connections.peers import MAX_REMEMBERED_PEERS
+from barnacle_trio._beam.connections.peers import MAX_REMEMBERED_PEERS, PeerTable, Settings
+from barnacle_trio._beam.owners.cluster import ClusterServices
+from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.messaging import Messaging
+from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.protocol import pg
 from barnacle_trio._beam.protocol.control import GEN_CALL, reply_to
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio.etf import Atom, Pid
-from .host import Host
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -29,6 +32,18 @@ SERVICE: Final = Atom("barnacle_workers")
 MAX_NAMES: Final = 1000  # In one list of a request or a reply. The excess is ignored.
 # A lost peer that was in more groups than this counts as a possible worker of every function.
 MAX_REMEMBERED_GROUPS: Final = 2000
+
+
+class Host(Protocol):
+    """The parts of `Runtime` that a census uses."""
+
+    name: NodeName
+    peers: PeerTable
+    processes: Processes
+    groups: Groups
+    messaging: Messaging
+    settings: Settings
+    cluster: ClusterServices
 
 
 class Report(NamedTuple):

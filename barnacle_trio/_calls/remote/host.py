@@ -22,11 +22,11 @@ from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio.etf import Reference
+from .census import Census
 
 if TYPE_CHECKING:
     from barnacle_trio._calls.shards.owner import ShardOwner
     from barnacle_trio._calls.shards.service import ShardService
-    from .census import Census
 
 
 class Host(Protocol):
