@@ -32,10 +32,9 @@ class ActionRefused(Exception):
 def check_is_current(command: dict[str, Any]) -> None:
     """Raise `ActionRefused` unless the command has the ``clock`` of a recent snapshot."""
     now = trio.current_time()
-    match command.get("clock"):
-        case int(clock) | float(clock) if now - MAX_SNAPSHOT_AGE <= clock <= now:
-            return
-    raise ActionRefused("The page was out of date, so nothing was done: try again.", 409)
+    clock = command.get("clock")
+    if not (isinstance(clock, int | float) and now - MAX_SNAPSHOT_AGE <= clock <= now):
+        raise ActionRefused("The page was out of date, so nothing was done: try again.", 409)
 
 
 class Controls(Protocol):

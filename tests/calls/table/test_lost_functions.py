@@ -87,9 +87,9 @@ async def test_node_that_connects_later_learns_of_the_loss(autojump_clock, netwo
 async def test_function_that_was_served_again_goes_with_its_worker(autojump_clock, network):
     async with open_worker(network, OTHER, greet) as other:
         await crash(network, other, MAILER, send_mail)
-        assert (await marks(other))["send_mail"] == ["lost"]
+        assert len(runtime_of(other).view.lost_functions.current()) == 1
         async with open_worker(network, SPARE, send_mail, peer=OTHER):
-            await trio.sleep(5)  # Nobody reads the table meanwhile.
+            await trio.sleep(5)  # Nobody reads the table or the metrics meanwhile.
         assert await marks(other) == {"greet": []}
 
 
