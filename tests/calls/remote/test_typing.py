@@ -13,6 +13,7 @@ from tests.support.programs import skip_unless_ci
 
 PROGRAMS = [
     Path(__file__).with_name("typed_program.py"),
+    ROOT / "tests/calls/shards/typed_routing.py",
     ROOT / "tests/calls/shards/typed_shards.py",
     ROOT / "tests/project/variance.py",
 ]
