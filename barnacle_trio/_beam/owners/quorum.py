@@ -30,10 +30,12 @@ class _Loss:
 class Quorum:
     """The nodes that one node counts. Call `advance` before reading anything that depends on time.
 
-    With ``can_stop=False``, the node always has enough peers.
+    With ``can_stop=False``, the node always has enough peers. A ``hidden`` node is not counted by
+    its peers, so it leaves itself out too, and stops when the visible nodes on its side do.
     """
 
-    def __init__(self, local: NodeName, *, can_stop: bool = True) -> None:
+    def __init__(self, local: NodeName, *, can_stop: bool = True, hidden: bool = False) -> None:
+        self._uncounted = {local} if hidden else set()
         self._can_stop = can_stop
         self.connected = {local}
         # The peers that may still be running, including those that are not counted (any more).
@@ -62,8 +64,10 @@ class Quorum:
 
         present = len(self.connected) + len(returning)
         counted = len(self.connected) + len(self.missing)
+        if self._uncounted and counted > 2:  # Of two nodes, both continue.
+            present, counted = present - 1, counted - 1
         if 2 * present == counted > 2:
-            first_name = min(*self.connected, *self.missing)
+            first_name = min(*(self.connected - self._uncounted), *self.missing)
             return first_name in self.connected or first_name in returning
         return 2 * present >= counted
 

@@ -74,7 +74,9 @@ class QuorumKeeper:
         self._joining = joining
         self._record_event = record_event
         self._can_stop = settings.listens and not settings.allow_minority
-        self._quorum = Quorum(manager.identity.name, can_stop=self._can_stop)
+        self._quorum = Quorum(
+            manager.identity.name, can_stop=self._can_stop, hidden=settings.hidden
+        )
         self._search = PeerSearch(dialler, manager.nursery, self._should_connect)
         self.listings = Listings(self._record_listing, self._update)
 

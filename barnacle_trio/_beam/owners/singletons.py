@@ -161,9 +161,10 @@ class Singletons:
 
             stand_by_at = min(stand_by_at, trio.current_time() + STANDBY_DELAY)
             outcome = await self._try_to_run(name, job, at_least, candidate)
+            if isinstance(outcome, _Finished):
+                return outcome.result
+
             match outcome:
-                case _Finished(result):
-                    return result
                 case Exception() as error:
                     log.warning("the singleton %s cannot get its name: %s", safe_repr(name), error)
                     candidate.record_error(error)

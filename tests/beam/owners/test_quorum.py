@@ -50,6 +50,14 @@ def test_closed_connection_helps_to_keep_but_not_to_take(connected, silent, clos
     assert not quorum.may_keep
 
 
+@pytest.mark.parametrize(
+    ("connected", "silent", "continues"),
+    [("", "b", True), ("b", "cd", False), ("de", "bc", False), ("bc", "de", True)],
+)
+def test_hidden_node_stops_with_the_visible_nodes_on_its_side(connected, silent, continues):
+    assert make_quorum("a", connected, silent, hidden=True).may_keep is continues
+
+
 def test_peer_that_has_exited_is_not_missed():
     quorum = make_quorum("a", silent="bc")
     quorum.record_exit("b")
