@@ -10,9 +10,10 @@ import math
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import trio
 
@@ -78,7 +79,8 @@ class _Outcome(Enum):
     INTERRUPTED = auto()
 
 
-class _Finished[Result](NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Finished[Result]:
     result: Result
 
 
