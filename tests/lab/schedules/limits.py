@@ -43,26 +43,54 @@ def _separations(overlap, faults):
     return _periods(faults, ["cut"], begin - MEETING_TIME, begin, _hosts(overlap))
 
 
+def _count_visible(faults, at):
+    visible = [process for process in faults.cluster.all_processes if not process.is_hidden]
+    return sum(process.started_at <= at < process.ended_at for process in visible)
+
+
 def cleans_up_after_freeze(overlap, faults):
     """The older owner was cancelled as it resumed, but its cleanup takes time."""
     host = {overlap.first.owner.basename}
-    freezes = _periods(faults, ["frozen"], overlap.begin, overlap.begin, host)
+    freezes = _periods(faults, ["frozen"], overlap.begin - MAX_CLEANUP_TIME, overlap.begin, host)
     return any(overlap.end <= freeze.end + MAX_CLEANUP_TIME for freeze in freezes)
 
 
 def is_paused_during_cut(overlap, faults):
-    """A paused owner notices a cut later, because only its running time counts as silence."""
+    """A paused owner cannot react to a cut or a reset, and only counts silence while it runs."""
     pauses = _periods(
         faults, ["frozen", "blocked"], overlap.end - NOTICE_TIME, overlap.end, _hosts(overlap)
     )
-    return any(_periods(faults, ["cut"], pause.begin, pause.end, pause.hosts) for pause in pauses)
+    return any(
+        _periods(faults, ["cut", "reset"], pause.begin, pause.end, pause.hosts) for pause in pauses
+    )
 
 
 def has_two_nodes(overlap, faults):
+    return _count_visible(faults, overlap.second.begin) <= 2 and bool(_separations(overlap, faults))
+
+
+def starts_beside_paused_peer(overlap, faults):
+    """Of two nodes, one starts while the other is paused. To the new node, that is a split."""
     begin = overlap.second.begin
-    visible = [process for process in faults.cluster.all_processes if not process.is_hidden]
-    count = sum(process.started_at <= begin < process.ended_at for process in visible)
-    return count <= 2 and bool(_separations(overlap, faults))
+    pauses = _periods(faults, ["frozen", "blocked"], begin, begin, {overlap.first.owner.basename})
+    return _count_visible(faults, begin) <= 2 and any(
+        process.name == overlap.second.owner
+        and pause.begin <= process.started_at <= begin
+        and overlap.end <= pause.end + MEETING_TIME
+        for pause in pauses
+        for process in faults.cluster.all_processes
+    )
+
+
+def has_exit_after_shift(overlap, faults):
+    """A node has changed sides and exited, before the older owner could notice that it was gone."""
+    since = overlap.second.begin - NOTICE_TIME
+    cuts = _periods(faults, ["cut"], since, overlap.second.begin, _hosts(overlap))
+    return len(cuts) > 1 and any(
+        cuts[-1].begin <= process.ended_at <= overlap.second.begin
+        and overlap.end <= cuts[-1].begin + NOTICE_TIME
+        for process in faults.cluster.all_processes
+    )
 
 
 def has_node_unknown_to_one_side(overlap, faults):
@@ -97,6 +125,8 @@ LIMITS = {
     "cancelled code continues": cleans_up_after_freeze,
     "a pause during a cut": is_paused_during_cut,
     "a cluster of two splits": has_two_nodes,
+    "one of two nodes starts while the other is paused": starts_beside_paused_peer,
+    "a node changes sides and exits": has_exit_after_shift,
     "a node starts during a cut": has_node_unknown_to_one_side,
     "a peer was forgotten": has_forgotten_peer,
 }

@@ -95,6 +95,7 @@ def _is_mesh(cluster):
     return all(
         other.name in process.node._runtime.peers
         for process, other in permutations(cluster.living, 2)
+        if not (process.is_hidden and other.is_hidden)  # `peers_of` lists no hidden node.
     )
 
 
