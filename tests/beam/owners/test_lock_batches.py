@@ -47,13 +47,13 @@ async def test_answer_to_a_cancelled_attempt_does_not_count(network, autojump_cl
     async def take(seconds):
         with trio.move_on_after(seconds):
             async with a.lock("x"):
-                pytest.fail("the lock has two owners")
+                pytest.fail("the peer has released that grant")
 
     async with open_mesh(network, 2) as (a, b), trio.open_nursery() as nursery:
-        server = b._runtime.cluster.locks.server
-        grant = server._grant
-        answers = iter([True])
-        server._grant = lambda *request: next(answers, False) and grant(*request)
+        # Only the reply to the first attempt is sent.
+        cluster = b._runtime.cluster
+        senders = iter([cluster._reply])
+        cluster._reply = lambda *reply: next(senders, lambda *_: None)(*reply)
 
         network.cut(A, B)
         await take(1)
