@@ -1,0 +1,54 @@
+"""Casty's side of `shards`, with its default settings: one virtual actor for each key."""
+
+import asyncio
+import logging
+import os
+import signal
+import time
+from dataclasses import dataclass
+
+from casty import ActorSystem, Askable, Client, Cluster, Context, actor
+
+from tests.benchmarks.compare.programs import HOST, reply
+
+FIRST_PORT = 7400
+
+# The benchmark stops workers on purpose.
+logging.getLogger("casty").setLevel(logging.ERROR)
+
+
+@dataclass(frozen=True)
+class GetPid(Askable[int]):
+    pass
+
+
+@actor(initial=0)
+async def entity(context: Context[int, GetPid]) -> None:
+    async for message in context.inbox:
+        message.reply_to.tell(os.getpid())
+
+
+def address_of(number):
+    return f"{HOST}:{FIRST_PORT + number}"
+
+
+async def serve(number, other_numbers):
+    stopping = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    cluster = Cluster(bind=address_of(number), seeds=tuple(map(address_of, other_numbers)))
+    async with ActorSystem(cluster=cluster):
+        reply(time.monotonic())
+        await stopping.wait()
+
+
+def main(number, other_numbers):
+    asyncio.run(serve(number, other_numbers))
+    reply(time.process_time())
+
+
+def open_client(numbers):
+    return Client(seeds=tuple(map(address_of, numbers)))
+
+
+async def call(client, key):
+    return await client.ref(entity, key).ask(GetPid())
