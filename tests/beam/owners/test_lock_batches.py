@@ -6,7 +6,9 @@ from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Atom
 from barnacle_trio._beam.owners.lock_batches import MAX_BATCH_SIZE
+from barnacle_trio._beam.owners.lock_owner import REPLY_TIMEOUT
 from barnacle_trio._beam.owners.lock_protocol import term_key
+from tests.beam.owners.test_healthy_network import running
 from tests.beam.owners.test_locks import is_free, lock_counts
 from tests.beam.owners.test_stopped import A, B, open_mesh
 
@@ -43,23 +45,21 @@ async def test_single_release_is_sent_before_the_task_continues(a, b):
     assert connection.waiting_bytes, "code that blocks the event loop would delay it"
 
 
-async def test_answer_to_a_cancelled_attempt_does_not_count(network, autojump_clock):
-    async def take(seconds):
-        with trio.move_on_after(seconds):
-            async with a.lock("x"):
-                pytest.fail("the peer has released that grant")
+async def test_answer_to_an_attempt_that_timed_out_does_not_count(network, autojump_clock):
+    async def take():
+        async with a.lock("x"):
+            pytest.fail("the peer has released that grant")
 
-    async with open_mesh(network, 2) as (a, b), trio.open_nursery() as nursery:
+    async with open_mesh(network, 2, failure_timeout=60) as (a, b), running(take):
         # Only the reply to the first attempt is sent.
         cluster = b._runtime.cluster
         senders = iter([cluster._reply])
         cluster._reply = lambda *reply: next(senders, lambda *_: None)(*reply)
 
         network.cut(A, B)
-        await take(1)
-        nursery.start_soon(take, 3)
-        await trio.sleep(1)
+        await trio.sleep(REPLY_TIMEOUT + 2)
         network.heal(A, B)
+        await trio.sleep(2)
 
 
 async def test_peer_without_batches_gets_the_messages_of_otp(a, b, autojump_clock):
