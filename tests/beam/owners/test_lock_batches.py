@@ -50,16 +50,18 @@ async def test_answer_to_an_attempt_that_timed_out_does_not_count(network, autoj
         async with a.lock("x"):
             pytest.fail("the peer has released that grant")
 
-    async with open_mesh(network, 2, failure_timeout=60) as (a, b), running(take):
+    async with open_mesh(network, 2, failure_timeout=60) as (a, b):
+        await wait_all_tasks_blocked()
         # Only the reply to the first attempt is sent.
         cluster = b._runtime.cluster
         senders = iter([cluster._reply])
         cluster._reply = lambda *reply: next(senders, lambda *_: None)(*reply)
 
         network.cut(A, B)
-        await trio.sleep(REPLY_TIMEOUT + 2)
-        network.heal(A, B)
-        await trio.sleep(2)
+        async with running(take):
+            await trio.sleep(REPLY_TIMEOUT + 2)
+            network.heal(A, B)
+            await trio.sleep(2)
 
 
 async def test_peer_without_batches_gets_the_messages_of_otp(a, b, autojump_clock):
