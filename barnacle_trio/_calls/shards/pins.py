@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from barnacle_trio._base.names import NodeName
@@ -114,9 +114,8 @@ class Pins:
         match message:
             case (tag, (Pid() as caller, reference), request) if tag is GEN_CALL:
                 if caller.node.name == peer:
-                    mask = sum(1 << shard for shard in self._pin(peer, request))
-                    reply = reply_to(caller, caller, reference, mask.to_bytes(MASK_BYTES))
-                    self._processes.emit(peer, reply)
+                    mask = _encode_mask(self._pin(peer, request))
+                    self._processes.emit(peer, reply_to(caller, caller, reference, mask))
             case (tag, Reference() as ticket) if tag is RELEASE and ticket.node.name == peer:
                 self.end(ticket)
 
@@ -186,6 +185,11 @@ class _CoveringWorker(JobWorker):
     def turn_ended(self, turn: Turn, completed: int, now: float) -> None:
         super().turn_ended(turn, completed, now)
         self._pins.release_idle()
+
+
+@lru_cache(maxsize=16)  # A worker's shards rarely change between two calls.
+def _encode_mask(shards: frozenset[int]) -> bytes:
+    return sum(1 << shard for shard in shards).to_bytes(MASK_BYTES)
 
 
 def _ticket_of(request: Any) -> Reference | None:
