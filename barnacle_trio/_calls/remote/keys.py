@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
 
 from barnacle_trio._base.callables import redacted_repr, signature_of
 from barnacle_trio._base.errors import ConfigurationError
@@ -12,8 +12,23 @@ from .implementation import POSITIONAL_KINDS
 from .signature import yields
 
 if TYPE_CHECKING:
+    from barnacle_trio._calls.shards.declaration import Shards
     from barnacle_trio._calls.shards.open_keys import OpenKeys
-    from .function import Definition
+
+
+class Definition(Protocol):
+    """The parts of a function's definition that the checks read."""
+
+    @property
+    def function(self) -> Callable[..., Any]: ...
+    @property
+    def label(self) -> str: ...
+    @property
+    def in_process(self) -> bool: ...
+    @property
+    def shards(self) -> Shards[Any] | None: ...
+    @property
+    def covers(self) -> Shards[Any] | None: ...
 
 
 def split_open_keys(items: Sequence[Any]) -> tuple[list[OpenKeys[Any, Any]], list[Any]]:

@@ -170,7 +170,9 @@ class KeyedWorker(JobWorker):
         self._reachable = WeakKeyDictionary[SubmitterSession, frozenset[NodeName]]()
         self._sessions.on_command = self._handle_command
 
-    async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
+    async def run(  # noqa: ASYNC128 - task_status is forwarded
+        self, groups: Groups, task_status: trio.TaskStatus[Pid]
+    ) -> None:
         group = keyed_group(self.name, self._function.shards_name)
         groups.join(self._endpoint.inbox, SCOPE, group)
         await super().run(groups, task_status)
