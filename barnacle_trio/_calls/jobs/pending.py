@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Protocol
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio.etf import Pid
+from barnacle_trio.etf._speed import Layout
 from .backpressure import Backpressure
 from .job import Job
 from .protocol import NO_BACKLOG, SHARED_MESSAGE_BYTES, BacklogReport, Payload
@@ -42,6 +43,7 @@ class PendingJob:
     policy: RetryPolicy
     # Which arguments a call passes. Jobs with equal shapes can run on the same workers.
     shape: Hashable = None
+    result_layout: Layout = None  # For `decode_payload`.
     parent: FunctionCall | None = None  # The running call that waits for this one.
     backpressure: Backpressure | None = None  # That of the parent's function.
     deadline: float = math.inf  # When the result will be too late for its owner.

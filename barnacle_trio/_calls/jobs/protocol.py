@@ -6,8 +6,10 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from barnacle_trio.etf import Atom, Limits, Pid, decode
+from barnacle_trio.etf._decode import decode_with_layout
 from barnacle_trio.etf._encode import VERSION as ETF_VERSION
 from barnacle_trio.etf._encode import EncodedParts, as_binary, encode_bare
+from barnacle_trio.etf._speed import Layout
 from barnacle_trio.etf._split import decode_split, split
 from barnacle_trio.etf._terms import Encoded
 
@@ -200,12 +202,14 @@ def packed_size(packed: Any) -> int | None:
     return None
 
 
-def decode_payload(packed: Any, limits: Limits) -> Any:
+def decode_payload(packed: Any, limits: Limits, layout: Layout = None) -> Any:
     """Decode the argument or result in a term from `pack_payload`, or raise `DecodeError`.
 
-    The term must have passed `packed_size`.
+    The term must have passed `packed_size`. Lists at the positions in ``layout`` may stay encoded.
     """
     if type(packed) is bytes:
+        if layout:
+            return decode_with_layout(packed, limits, layout)
         return decode(packed, limits=limits)
     before, binary, after = packed
     return decode_split(before, binary, after, limits)

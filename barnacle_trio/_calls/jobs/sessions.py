@@ -15,6 +15,7 @@ from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
 from barnacle_trio._execution.failure import DETAILS_LIMITS, Failure
 from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Pid, encode
 from barnacle_trio.etf._encode import encode_bare
+from barnacle_trio.etf._speed import Layout
 from barnacle_trio.etf._terms import Encoded
 from . import protocol
 from .endpoint import Endpoint, node_of
@@ -37,6 +38,10 @@ class ServedDeclaration(Protocol):
 
     @property
     def term(self) -> Any: ...
+
+    @property
+    def layout(self) -> Layout:
+        """For `decode_payload`, if a job's argument needs no adapter."""
 
     def adapter_for(self, caller_term: Any) -> Callable[[Any], Any] | None:
         """Return a function that adapts a job's argument from the caller's version to this one.
@@ -164,12 +169,14 @@ class SubmitterSession:
         # Only a submitter with this option understands ``opened``, and the long form of ``grant``.
         self._has_declared = protocol.DECLARATION in options
         self._adapt: Callable[[Any], Any] | None = None
+        self._layout: Layout = None
         if self._has_declared:
             self._exchange_declarations(sessions.declaration, options[protocol.DECLARATION])
 
     def _exchange_declarations(self, own: ServedDeclaration | None, caller_term: Any) -> None:
         if own is not None:
             self._adapt = own.adapter_for(caller_term)
+            self._layout = own.layout if self._adapt is None else None
         term = None if own is None else own.term
         self.send((protocol.OPENED, term, self._scheduler.capacity, {protocol.SPLIT: True}))
 
@@ -226,7 +233,7 @@ class SubmitterSession:
             return None
 
         try:
-            argument = protocol.decode_payload(payload, self._limits)
+            argument = protocol.decode_payload(payload, self._limits, self._layout)
         except DecodeError:  # Another worker may have higher limits.
             self._add_result(key, LOST, encode(SYSTEM_LIMIT))
             return None

@@ -461,8 +461,9 @@ class Submitter:
         if type(attempt) is not int or size is None or attempt not in worker.attempts:
             return None
 
+        layout = worker.attempts[attempt].result_layout if status is protocol.OK else None
         try:
-            value = protocol.decode_payload(payload, self._limits)
+            value = protocol.decode_payload(payload, self._limits, layout)
         except DecodeError as error:
             self._dispatcher.abort(worker, attempt, DecodeError(f"the reply is {error}"))
             return None

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio.etf._speed import Layout
 from .declaration import (
     POSITIONAL_ONLY,
     RETURN,
@@ -168,9 +169,10 @@ class Binder:
     For example, it reorders positional arguments if the order of the parameters has changed.
     """
 
-    def __init__(self, declaration: Declaration) -> None:
+    def __init__(self, declaration: Declaration, layout: Layout = None) -> None:
         self.declaration = declaration
         self.term = declaration.term
+        self.layout = layout
 
     def adapter_for(self, caller_term: Any) -> Callable[[Any], Any] | None:
         caller = read_declaration(caller_term)

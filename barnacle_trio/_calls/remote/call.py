@@ -31,7 +31,7 @@ from .tracing import CallSpan, end_span, record_worker, start_client_span
 TIMEOUT_MARGIN = 0.1
 
 
-def check_function(function: object, method: str) -> Definition:
+def check_function(function: Any, method: str) -> Definition:
     """Return the definition of a remote function that was passed to the `Node` method ``method``.
 
     Raises `ConfigurationError` if ``stream`` got a function that does not yield, or if another
@@ -316,6 +316,7 @@ class CallJob:
         else:
             job.shape = call.shape
             job.is_retry = call.is_retry
+            job.result_layout = self._definition.signature.result_layout
         job.deadline = self._started_at + options.timeout * (1 - TIMEOUT_MARGIN)
         if options.start_timeout < options.timeout:
             self._add_timer(options.start_timeout, self._shed)

@@ -112,6 +112,7 @@ class CallFeeder(Feeder):
         call.request = None  # The job has it in encoded form.
         job.argument = argument
         job.shape = call.shape
+        job.result_layout = call.definition.signature.result_layout
         job.may_go_ahead = self._may_go_ahead
         self._calls[job] = call
         if self._timeouts is not None:

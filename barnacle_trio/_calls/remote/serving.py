@@ -172,7 +172,7 @@ class FunctionServer:
                 gate=served.gate,
                 loop=served.loop,
                 encode=partial(encode_result, definition.label, encode_payload),
-                declaration=Binder(definition.declaration),
+                declaration=Binder(definition.declaration, definition.signature.request_layout),
             )
             await self._serve_jobs(definition, options, create_worker, task_status=task_status)
 

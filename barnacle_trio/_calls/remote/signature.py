@@ -22,6 +22,7 @@ from barnacle_trio._conversion.evaluation import function_hints, namespace_of
 from barnacle_trio._conversion.hints import class_of, expand_alias, name_of
 from barnacle_trio._conversion.pydantic_classes import is_pydantic_field, require_supported_version
 from barnacle_trio.etf import Atom
+from barnacle_trio.etf._speed import Layout
 from .protocol import ARGS, KWARGS, READS_UNSET, TYPED, named_items
 
 MAX_COMMAND_LINE_BYTES = 2 * 1024 * 1024  # As on Linux.
@@ -42,6 +43,7 @@ class _Slot(NamedTuple):
     annotation: Any
     dump: Callable[[Any], Any]
     load: Callable[[Any], Any]
+    layout: Layout
     dump_for_python: Callable[[Any], Any] | None = None
 
     def load_typed(self, term: Any, text: bytes | None) -> Any:
@@ -109,6 +111,16 @@ class Signature:
         else:
             self._result = self._slot("result", result, is_result=True)
 
+        # With these, the job layer leaves long lists of records encoded, which saves time.
+        self.result_layout = None if self.is_stream else self._result.layout
+        self.request_layout = self._request_layout()
+
+    def _request_layout(self) -> Layout:
+        slots = enumerate(self._positional)
+        args: dict[Any, Layout] = {index: slot.layout for index, slot in slots if slot.layout}
+        kwargs = {self._keys[name]: slot.layout for name, slot in self._keywords.items()}
+        return {ARGS: args, KWARGS: kwargs} if args or any(kwargs.values()) else None
+
     @property
     def result_annotation(self) -> Any:
         """The annotation of the result, or of a stream's items."""
@@ -166,16 +178,18 @@ class Signature:
     def _slot(self, position: str, annotation: Any, *, is_result: bool = False) -> _Slot:
         label = f"{self.name}(): {position}"
         try:
-            caller = converter_for(annotation, self._style)
-            worker = converter_for(annotation, self._style, is_strict=True)
+            caller = converter_for(annotation, self._style, packs=True)
+            worker = converter_for(annotation, self._style, is_strict=True, packs=True)
         except ConfigurationError as error:
             raise ConfigurationError(f"{label}: {error}") from None
         sender, receiver = (worker, caller) if is_result else (caller, worker)
-        slot = _Slot(position, annotation, sender.dump, receiver.load)
+        slot = _Slot(position, annotation, sender.dump, receiver.load, receiver.layout)
         if not sender.has_models:
             return slot
 
-        dump = converter_for(annotation, self._style, is_strict=is_result, for_python=True).dump
+        dump = converter_for(
+            annotation, self._style, is_strict=is_result, for_python=True, packs=True
+        ).dump
         return slot._replace(dump_for_python=dump) if is_result else slot._replace(dump=dump)
 
     # -- arguments --------------------------------------------------------------------------------
@@ -252,6 +266,7 @@ class Signature:
     def load_first(self, request: Any) -> Any:
         """Convert only the first argument of a request. The errors are those of `load_request`."""
         slot = self._positional[0]
+        position: int | bytes
         terms = request.get(ARGS, []) if type(request) is dict else None
         if type(terms) is list and terms:
             term, position = terms[0], 0

@@ -57,11 +57,11 @@ class Cluster:
         self.failures = 0
         self.ended = []
 
-    def decode(self, packed, limits, decode=protocol.decode_payload):
+    def decode(self, packed, limits, layout, decode=protocol.decode_payload):
         if protocol.packed_size(packed) >= len(LARGE) and self.failures:
             self.failures -= 1
             raise MemoryError
-        return decode(packed, limits)
+        return decode(packed, limits, layout)
 
     async def run_worker(self, name, task_status):  # noqa: ASYNC128 - it is passed by `start`
         try:
