@@ -192,8 +192,8 @@ class Faults:
         self._network.split(ends[:1], ends[1:])
         self._cuts.append(self._begin("cut", ends))
 
-    async def reset(self):
-        side, rest = self._two_sides()
+    async def reset(self, sides=None):
+        side, rest = sides or self._two_sides()
         logger.info("the connections between %s and %s are reset", side, rest)
         with self._during("reset", side + rest):
             self._network.reset(side, rest)
@@ -207,6 +207,14 @@ class Faults:
 
     # -- Faults that must cancel nothing --
 
+    def _survives_cut_link(self):
+        """Return whether there is a third node, and a second one that stores a singleton's name."""
+        visible = [options for options in self._options.values() if "hidden" not in options]
+        return len(visible) > 2 and sum("member" in options for options in visible) > 1
+
+    def _has_member(self, hosts):
+        return any("member" in self._options[host] for host in hosts)
+
     async def mild(self):
         match self._rng.choice(["outage", "loss", "link", "reset", "gil", "block"]):
             case "outage":
@@ -218,11 +226,11 @@ class Faults:
                     self._network.loss = 0.3
                     await trio.sleep(30)
                     self._network.loss = 0
-            case "link" if sum(not process.is_hidden for process in self.cluster.living) > 2:
+            case "link" if self._survives_cut_link():
                 await self.cut_link()
                 await trio.sleep(30)
-            case "reset":
-                await self.reset()
+            case "reset" if all(map(self._has_member, sides := self._two_sides())):
+                await self.reset(sides)  # Without a member, a guest would lose its singleton.
             case "gil":
                 await self.freeze(6)
             case "block":
