@@ -330,3 +330,27 @@ async def test_freeze_of_any_length_leaves_one_owner(autojump_clock, open_cluste
     async with open_cluster("abc") as cluster:
         await cluster["a"].freeze(seconds)
         await expect_takeover(cluster, "abc", 15)
+
+
+# -- Hidden nodes ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("small", "large"), [("b", "cd"), ("de", "bc")])
+async def test_hidden_owner_stops_with_its_side(autojump_clock, small, large):
+    """Its peers do not count it, so it must not tip the balance in its own count."""
+    async with open_simulation(hosts=small + large) as cluster:
+        await cluster.start("a", program=hold_lock, hidden=True)
+        await trio.sleep(5)
+        for host in large:
+            cluster[host].start_soon(hold_lock, cluster[host])
+        cluster.network.split("a" + small, large)
+        await expect_takeover(cluster, large, AFTER_SILENCE)
+
+
+async def test_hidden_owner_survives_loss_of_its_only_peer(autojump_clock):
+    async with open_simulation(hosts="b") as cluster:
+        await cluster.start("a", program=hold_lock, hidden=True)
+        await trio.sleep(5)
+        cluster["b"].vanish()
+        await trio.sleep(AFTER_SILENCE)
+        expect_first_owner_only(cluster)
