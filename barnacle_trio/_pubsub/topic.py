@@ -62,7 +62,7 @@ class Topic[T]:
         return f"Topic({self.name!r}, {self._type!r})"
 
     def _dump(self, message: T, limits: Limits) -> Any:
-        converter = converter_for(self._type, for_python=True, names_classes=True)
+        converter = converter_for(self._type, for_python=True, names_classes=True, packs=True)
         return within_limits(limits, converter.dump, message)
 
     def _load(self, term: Any) -> T:
