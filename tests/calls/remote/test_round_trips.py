@@ -191,11 +191,11 @@ async def test_arguments_that_are_slow_to_decode_are_sent_once(autojump_clock, m
     decode_payload = protocol.decode_payload
     decoded = []
 
-    def decode_slowly(payload, limits):
+    def decode_slowly(payload, limits, layout):
         if protocol.packed_size(payload) > 10_000:
             decoded.append(payload)
             autojump_clock.jump(0.002)  # Pure Python needs this for several hundred dicts.
-        return decode_payload(payload, limits)
+        return decode_payload(payload, limits, layout)
 
     monkeypatch.setattr(protocol, "decode_payload", decode_slowly)
 
