@@ -66,7 +66,9 @@ async def serve(name, has_shards):
         @sent_messages.implement
         async def count_messages() -> int:
             peers = node.status().peers
-            return sum(peers[peer].sent_messages for peer in peers if peer.startswith("worker"))
+            return sum(
+                peers[peer].sent_messages or 0 for peer in peers if peer.startswith("worker")
+            )
 
         @is_settled.implement
         async def check_share(worker_count: int) -> bool:

@@ -1,0 +1,22 @@
+"""The benchmark of shards still runs. Its figures are not checked."""
+
+import pytest
+
+from tests.benchmarks.compare.isolation import run_isolated
+from tests.benchmarks.compare.programs import command
+
+
+@pytest.mark.slow
+@pytest.mark.needs_hosts
+def test_benchmark_prints_each_table(capfd):
+    rounds, calls, keys, workers, idle_seconds, with_casty = 1, 10, 100, 2, 0.3, False
+    _python, *arguments = command(
+        "shards.main", rounds, calls, keys, workers, idle_seconds, with_casty
+    )
+
+    exit_code = run_isolated(*arguments)
+
+    output, errors = capfd.readouterr()
+    assert exit_code == 0, errors
+    for title in ("call by key", "kill -9", "deployment", "open keys", "joins", "idle workers"):
+        assert title in output
