@@ -22,7 +22,7 @@ from barnacle_trio._beam.processes.messaging import Messaging
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.protocol import pg
 from barnacle_trio._beam.protocol.control import GEN_CALL, reply_to
-from barnacle_trio._calls.jobs.protocol import SCOPE
+from barnacle_trio._calls.jobs.protocol import SCOPE, cordoned_group
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio.etf import Atom, Pid
 
@@ -53,13 +53,19 @@ class Report(NamedTuple):
     others: frozenset[NodeName] = frozenset()  # Of the nodes in question, these are not workers.
 
 
-def workers_in(host: Host, group: Any) -> set[NodeName]:
-    """Return the nodes, including this one, that serve in a group and are not draining."""
+def workers_in(host: Host, *groups: Any) -> set[NodeName]:
+    """Return the nodes, including this one, that serve in any group and are not draining."""
+    scope = host.groups.scope(SCOPE)
     # A draining worker stays in its function's groups, because it still takes its own node's calls.
-    serving = {NodeName(pid.node.name) for pid in host.groups.scope(SCOPE).counts(group)}
+    serving = {NodeName(pid.node.name) for group in groups for pid in scope.counts(group)}
     if host.processes.phase.handing_over.is_set():
         serving.discard(host.name)
     return {name for name in serving if not host.peers.is_draining(name)}
+
+
+def with_cordoned(group: Atom) -> tuple[Any, ...]:
+    """Return a function's group, and the group to which a cordon moves its workers."""
+    return group, cordoned_group(group.name)
 
 
 class Census:
@@ -80,10 +86,10 @@ class Census:
         host.processes.serve(SERVICE, self._on_request, handles_calls=True)
 
     def lost_workers(self, group: Atom) -> set[NodeName]:
-        """Return the lost peers that may still be running, and serving in ``group``."""
+        """Return the lost peers that may still be serving in ``group``, even if cordoned."""
         self._forget_gone_peers()
-        key, _name = pg.key_and_copy(group)
-        return {name for name, keys in self._lost.items() if keys is None or key in keys}
+        wanted = {key for key, _name in map(pg.key_and_copy, with_cordoned(group))}
+        return {name for name, keys in self._lost.items() if keys is None or keys & wanted}
 
     def has_met(self, name: NodeName) -> bool:
         """Return whether a peer is lost or has exited. Call `lost_workers` first."""
@@ -120,7 +126,7 @@ class Census:
         match request:
             case (Atom() as group, list(names)) if self._host.settings.answer_status:
                 peers = self._host.peers
-                workers = workers_in(self._host, group)
+                workers = workers_in(self._host, *with_cordoned(group))
                 possible = workers | self.lost_workers(group) | self.silent_peers()
                 known = (name for name in _read_names(names) if name in peers or self.has_met(name))
                 # A hidden worker has chosen whom it serves, and may not listen.
