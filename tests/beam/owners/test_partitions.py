@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, PeerUnreachable
+from barnacle_trio._beam.owners.merging import SETTLE_TIME
 from tests.lab.simulation import DISCOVERIES, REGISTRY, open_simulation
 
 JOB = Atom("job")
@@ -134,6 +135,19 @@ async def test_work_resumes_when_vanished_nodes_are_replaced(autojump_clock, ope
         await expect_no_change(cluster, 90)
         await cluster.start("d", "e")
         await expect_takeover(cluster, "cde", 10)
+
+
+async def test_singleton_does_not_wait_for_member_that_has_exited(autojump_clock):
+    async with open_simulation(hosts="abc", member=True) as cluster:
+        await trio.sleep(1)
+        await cluster["c"].close()
+        await trio.sleep(1)
+        # A member that has just joined can still have this message on its way.
+        merges = cluster["a"].node._runtime.cluster._member.merges
+        merges._introduce([cluster["c"].name], introduced_by=cluster["b"].name)
+        await trio.sleep(SETTLE_TIME)
+        cluster["a"].start_soon(run_singleton, cluster["a"])
+        await expect_takeover(cluster, "a", AFTER_EXIT)
 
 
 async def test_hand_over_waits_for_blocked_node(autojump_clock, open_cluster):
