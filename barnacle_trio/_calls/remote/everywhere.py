@@ -20,6 +20,7 @@ from barnacle_trio._calls.shards.covering import PIN, Cover
 from barnacle_trio.etf import Atom
 from .call import Call, CallJob
 from .caller import Caller
+from .census import workers_in
 from .directory import group_of
 from .incomplete import IncompleteError
 from .search import Search
@@ -185,12 +186,14 @@ class CallToAll:
         while True:
             self._caller.host.check_open()
             search.update()
-            if await cover.try_to_pin(search.workers):
+            # A cordoned worker has no shards to pin.
+            in_service = workers_in(self._caller.host, group_of(self._definition))
+            if await cover.try_to_pin(in_service):
                 return
 
             if trio.current_time() >= warn_at:
                 warn_at += DOUBT_TIMEOUT
-                if search.workers:
+                if in_service:
                     message = "calls of %s() are waiting: %s"
                     self._caller.host.census.log.warning(
                         message, self._definition.label, cover.describe_gap()

@@ -28,7 +28,7 @@ from barnacle_trio._beam.connections.dial import proves_exit
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._status.conditions import PeerIntent
 from barnacle_trio.etf import Atom
-from .census import Report, workers_in
+from .census import Report, with_cordoned, workers_in
 from .host import Host
 
 # All durations are in seconds.
@@ -47,7 +47,7 @@ class Search:
     """Call `update` repeatedly, and after ``wake`` was called. The tasks run in ``nursery``.
 
     Attributes:
-      workers: the connected workers that are in service.
+      workers: the connected workers that are not draining. They may be cordoned.
       silent: the connected nodes that have not said yet what they serve.
       lost: the nodes that this node has lost, and that may be workers.
       doubts: all nodes that are in doubt. It has this node's name until discovery has worked.
@@ -76,7 +76,7 @@ class Search:
     def update(self) -> None:
         """Renew the attributes, and start the dials and the questions that are due."""
         host = self._host
-        self.workers = workers_in(host, self._group)
+        self.workers = workers_in(host, *with_cordoned(self._group))
         self.silent = host.census.silent_peers()
         self.lost = host.census.lost_workers(self._group)
         self._listed = self._find_listed()

@@ -351,14 +351,45 @@ async def test_malformed_question_gets_an_answer(autojump_clock, request_):
 # -- workers that are out of service ---------------------------------------------------------------
 
 
-async def test_cordoned_worker_is_left_out_also_when_it_is_switched_off(autojump_clock):
+@pytest.mark.parametrize("cordoned", ["c", "abc"])
+async def test_cordoned_worker_is_called(autojump_clock, cordoned):
+    async with open_cluster() as (cluster, caller):
+        for host in cordoned:
+            await cluster[host].node.cordon()
+        await trio.sleep(0.1)
+        assert await hosts_reached(caller) == "abc"
+        assert await hosts_reached(cluster["c"].node) == "abc"
+
+
+async def test_cordoned_worker_is_found_through_other_workers(autojump_clock):
+    async with open_simulation(serve, "abc", discovery=only("a")) as cluster:
+        await trio.sleep(6)
+        await cluster["c"].node.cordon()
+        assert await hosts_reached(await start_caller(cluster)) == "abc"
+
+
+async def test_lost_cordoned_worker_is_an_error(autojump_clock):
     async with open_cluster() as (cluster, caller):
         await cluster["c"].node.cordon()
         await trio.sleep(0.1)
-        assert await hosts_reached(caller) == "ab"
         cluster["c"].vanish()
         await trio.sleep(20)
+        assert [*(await incomplete(caller)).errors] == ["c@memory"]
+
+
+async def test_cordoned_worker_that_has_drained_is_left_out(autojump_clock):
+    async with open_cluster() as (cluster, caller):
+        await cluster["c"].node.cordon()
+        await cluster["c"].drain()
         assert await hosts_reached(caller) == "ab"
+
+
+async def test_waiting_call_outlasts_a_cordon(autojump_clock):
+    async with open_cluster() as (cluster, caller):
+        cluster["a"].start_soon(cluster["a"].node.run, host_of.options(node="c@memory"), 8)
+        cluster.network.call_later(1, cluster.nursery.start_soon, cluster["c"].node.cordon)
+        await trio.sleep(0.1)
+        assert await hosts_reached(caller) == "abc"
 
 
 async def test_call_that_waits_at_a_draining_worker_is_withdrawn(autojump_clock):
