@@ -79,13 +79,13 @@ class GlobalMember:
         return connection is not None and connection.capabilities.is_beam
 
     async def wait_for_absent_members(self) -> None:
-        """Wait until each member that a peer has told us about has connected or timed out.
+        """Wait until each member that a peer has told us about has connected, exited or timed out.
 
         A member that times out will miss the next name change. It is therefore forgotten, which
         forces a full merge when it does connect.
         """
         await trio.lowlevel.checkpoint()
-        while self.merges.absent(ABSENT_MEMBER_TIMEOUT):
+        while self.merges.absent(ABSENT_MEMBER_TIMEOUT) - self.partitions.exited:
             with trio.move_on_after(ABSENT_MEMBER_TIMEOUT / 10):
                 await self.state_changed.park()
 

@@ -22,6 +22,7 @@ from barnacle_trio._base.containers import BoundedDict
 from barnacle_trio._base.errors import PeerUnreachable
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.rates import backoff
+from barnacle_trio._beam.connections.dial import proves_exit
 from barnacle_trio.etf import Atom
 from .context import NodeContext
 from .merging import MergeCoordinator
@@ -93,6 +94,7 @@ class PartitionGuard:
         # The members that are being dialled. Setting the event resets the backoff.
         self._dialling: dict[NodeName, trio.Event] = {}
         self._last_dial_failed: set[NodeName] = set()
+        self.exited: set[NodeName] = set()  # those that a dial has shown to be gone
         self._cooldown_until = -math.inf
 
         # The unreachable member because of which this node is isolated, if any.
@@ -281,6 +283,7 @@ class PartitionGuard:
         """Dial a member in the background, until it connects or `DIAL_GIVE_UP_TIME` has passed."""
         if node in self._dialling:
             self._dialling[node].set()
+            self.exited.discard(node)  # It may have restarted.
             return
 
         is_connected = self._peers.get(node) is not None
@@ -324,6 +327,8 @@ class PartitionGuard:
                     # refusal is retried, as the peer may not have noticed the disconnect yet.
                     failures += 1
                     self._last_dial_failed.add(node)
+                    if proves_exit(error):
+                        self.exited.add(node)
                     should_warn = failures == FAILURES_BEFORE_WARNING and not self.is_isolated
                     if introduced_by and should_warn:
                         logger.warning(
@@ -337,6 +342,7 @@ class PartitionGuard:
                         await self._on_unreachable(node)
         finally:
             del self._dialling[node]
+            self.exited.discard(node)
             if trio.current_time() >= started_at + DIAL_GIVE_UP_TIME:
                 self._last_dial_failed.discard(node)
 
