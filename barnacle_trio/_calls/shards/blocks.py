@@ -33,13 +33,14 @@ class Home(Protocol):
     """The part of `Shard` that the blocks of its keys use."""
 
     index: int
-    pins: dict[Any, None]
     blocks: dict[Block, None]
 
     @property
     def is_held(self) -> bool: ...
     @property
     def is_serving(self) -> bool: ...
+    @property
+    def is_pinned(self) -> bool: ...
     def is_in_use(self, key: Any) -> bool: ...
     def start_task(self, function: Callable[..., Any], *args: Any, name: str) -> None: ...
     def block_opened(self, block: Block) -> None: ...
@@ -216,7 +217,7 @@ class BlockTable:
 
     def _close_if_unpinned(self, block: Block) -> None:
         del self._idle[block]
-        if block.shard.pins:
+        if block.shard.is_pinned:
             self._check_later(block.shard.index, block.key, BUSY_RETRY_DELAY)
         else:
             block.close()
@@ -233,9 +234,13 @@ class BlockTable:
         for key in self._listed.get(index, ()):
             self.failures.forget(key)
 
-    def is_settled(self, index: int) -> bool:
-        """Return whether all listed keys of a shard are known to be open."""
-        return self._has_list and all(key in self.entries for key in self._listed.get(index, ()))
+    def select_settled(self, shards: set[int]) -> set[int]:
+        """Return those of the shards whose listed keys are all known to be open."""
+        if not self._has_list:
+            return set()
+        is_open = self.entries.__contains__
+        listed = shards & self._listed.keys()
+        return shards - {index for index in listed if not all(map(is_open, self._listed[index]))}
 
     def _is_listed(self, index: int, key: Any) -> bool:
         return key in self._listed.get(index, ())
@@ -253,7 +258,7 @@ class BlockTable:
             self.failures.forget(key)
             if block is None or (self.serves_calls and shard.is_in_use(key)):
                 return  # Its idle time starts after its last call.
-            if self.serves_calls and shard.pins:
+            if self.serves_calls and shard.is_pinned:
                 self._check_later(shard.index, key, BUSY_RETRY_DELAY)
             else:
                 block.close()

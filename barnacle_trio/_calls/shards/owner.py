@@ -62,6 +62,8 @@ class ShardOwner:
     Attributes:
       tables: the blocks of the implementation, and the tasks of each call of `Node.run_sharded`.
       call_table: the one among them whose blocks the calls need.
+      kept: the numbers of the shards that this node serves and wants. Each shard updates it.
+      pins: those that are not released yet.
       release_callbacks: called whenever `holds_shards` has become false.
     """
 
@@ -72,6 +74,8 @@ class ShardOwner:
         self.by_index = [Shard(index, self) for index in range(SHARD_COUNT)]
         self.tables: list[BlockTable] = []
         self.call_table: BlockTable | None = None
+        self.kept: set[int] = set()
+        self.pins: dict[Pin, None] = {}
         self.totals = FailureTotals()
         self.release_callbacks: dict[Callable[[], object], None] = {}
 
@@ -211,21 +215,15 @@ class ShardOwner:
     def pin(self, on_broken: Callable[[], object] | None = None) -> Pin:
         """Pin the shards that this node serves, wants, and has opened all listed keys of."""
         table = self.call_table
-        settled = [
-            shard
-            for shard in self.by_index
-            if shard.is_serving
-            and shard.is_wanted
-            and (table is None or table.is_settled(shard.index))
-        ]
-        pin = Pin(self, frozenset(shard.index for shard in settled), self._unpin, on_broken)
-        for shard in settled:
-            shard.pins[pin] = None
+        settled = self.kept if table is None else table.select_settled(self.kept)
+        pin = Pin(self, frozenset(settled), self._unpin, on_broken)
+        self.pins[pin] = None
         return pin
 
     def _unpin(self, pin: Pin) -> None:
-        for index in pin.shards:
-            self.by_index[index].unpin(pin)
+        self.pins.pop(pin, None)
+        for index in pin.shards - self.kept:  # Their hand-overs may be waiting for it.
+            self.by_index[index].wake()
 
     # -- Ownership ---------------------------------------------------------------------------------
 

@@ -37,6 +37,8 @@ class Worker(Protocol):
     concurrency: int
     call_table: BlockTable | None
     tables: list[BlockTable]
+    pins: dict[Pin, None]
+    kept: set[int]
 
     @property
     def grace_deadline(self) -> float: ...
@@ -58,7 +60,6 @@ class Shard:
         self.has_task = False
         self.changed_at = 0.0  # when the acquisition or the hand-over began
         self.last_detour_at = -math.inf  # See `ShardOwner._find_witness`.
-        self.pins: dict[Pin, None] = {}
         self.blocks: dict[Block, None] = {}
 
         self._worker = worker
@@ -77,6 +78,10 @@ class Shard:
     @property
     def is_serving(self) -> bool:
         return self.stage is Stage.SERVING
+
+    @property
+    def is_pinned(self) -> bool:
+        return any(self.index in pin.shards for pin in self._worker.pins)
 
     def is_in_use(self, key: Any) -> bool:
         return key in self._queues
@@ -109,11 +114,6 @@ class Shard:
             queue.remove(ticket)
             self._advance(ticket.key, queue)
 
-    def unpin(self, pin: Pin) -> None:
-        self.pins.pop(pin, None)
-        if not self.is_serving:
-            self.wake()
-
     def readmit_waiting(self) -> None:
         """Decide again about the tickets that wait for the shard."""
         for ticket in tuple(self._waiting):
@@ -125,7 +125,7 @@ class Shard:
         """Return whether a hand-over lets a call in, because it may be waiting for its caller."""
         if self.stage is not Stage.FINISHING or ticket.is_stream or not ticket.callers:
             return False
-        if self.pins:
+        if self.is_pinned:
             return True
         # A steady load of nested calls must not keep the shard busy. If each shard admits the calls
         # that are deeper than one of its own, shards cannot wait for each other in a circle. They
@@ -211,6 +211,7 @@ class Shard:
 
     def set_wanted(self, is_wanted: bool) -> None:
         was_wanted, self.is_wanted = self.is_wanted, is_wanted
+        self._update_kept()
         if not self.is_held:
             if is_wanted and not was_wanted:
                 self.changed_at = trio.current_time()
@@ -218,6 +219,12 @@ class Shard:
                 self.abort("this node no longer wants the shard")
         elif not (is_wanted and self.stage is Stage.SERVING):
             self.wake()  # The deadline of its hand-over may have changed, too.
+
+    def _update_kept(self) -> None:
+        if self.is_wanted and self.stage is Stage.SERVING:
+            self._worker.kept.add(self.index)
+        else:
+            self._worker.kept.discard(self.index)
 
     def abort(self, reason: str) -> None:
         """Give up the shard without a hand-over."""
@@ -275,6 +282,7 @@ class Shard:
         await trio.lowlevel.checkpoint_if_cancelled()
         while self.is_wanted:  # It can be wanted again while its calls finish.
             self.stage = Stage.SERVING
+            self._update_kept()
             for table in self._worker.tables:
                 table.shard_started(self.index)
             self.readmit_waiting()
@@ -291,7 +299,7 @@ class Shard:
         self.readmit_waiting()
 
         def is_done() -> bool:
-            return self.is_wanted or not (self._running or self.pins)
+            return self.is_wanted or not (self._running or self.is_pinned)
 
         if not await self._wait(is_done, lambda: (self.changed_at + self._calls_deadline()) / 2):
             self._admits_all_nested = True
@@ -334,6 +342,7 @@ class Shard:
         if self.stage in (Stage.ABSENT, Stage.SERVING):
             self.changed_at = trio.current_time()
         self.stage = stage
+        self._update_kept()
         older = [ticket for queue in self._queues.values() for ticket in queue.take_waiting()]
         self._waiting = OrderedDict.fromkeys([*older, *self._waiting])
         self.advance_all()
@@ -352,11 +361,12 @@ class Shard:
                 ticket.on_cancel(reason)
 
     def _break_pins(self) -> None:
-        for pin in tuple(self.pins):
-            pin.mark_broken()
+        for pin in tuple(self._worker.pins):
+            if self.index in pin.shards:
+                pin.mark_broken()
 
     def _has_ended(self) -> bool:
-        return not (self._running or self.blocks or self.pins)
+        return not (self._running or self.blocks or self.is_pinned)
 
     async def _wait(
         self, is_done: Callable[[], bool], deadline: Callable[[], float] = lambda: math.inf

@@ -93,7 +93,7 @@ async def all_keys(node, *args, **options):
 
 def pin_count(process):
     owner = process.node._runtime.shard_owners[NUMBERS.name]
-    return sum(len(shard.pins) for shard in owner.by_index)
+    return sum(len(pin.shards) for pin in owner.pins)
 
 
 async def test_first_call_waits_for_all_listed_keys(autojump_clock):
