@@ -24,9 +24,6 @@ from barnacle_trio._calls.remote.function import RemoteFunction, definition_of
 from barnacle_trio._client.node import ClientSettings
 from barnacle_trio._core.strategy import AnyStrategy
 from barnacle_trio._node.open import MAX_MESSAGE
-from barnacle_trio._pubsub import publish_only
-from barnacle_trio._pubsub.protocol import check_pubsub_name
-from barnacle_trio._pubsub.topic import Topic, name_of, term_for
 from ._call import BlockingJob
 from ._feeder import open_many
 from ._loop import LoopPerProcess
@@ -36,6 +33,7 @@ from ._stream import open_stream
 
 if TYPE_CHECKING:
     from barnacle_trio import Atom, Job, Node, TlsOptions
+    from barnacle_trio._pubsub.topic import Topic
     from barnacle_trio.epmd import PortMapper
 
 
@@ -264,6 +262,11 @@ class Client:
             message.
           Exception: whatever `PubSub.broadcast` raises.
         """
+        # A client that only makes calls does not load these.
+        from barnacle_trio._pubsub import publish_only
+        from barnacle_trio._pubsub.protocol import check_pubsub_name
+        from barnacle_trio._pubsub.topic import name_of, term_for
+
         pubsub = check_pubsub_name("pubsub", pubsub)
         name = name_of(topic)
         term = term_for(topic, message, self._loop().get_caller().limits)
