@@ -45,6 +45,8 @@ class Quorum:
         self._returning: dict[NodeName, float] = {}  # until when each helps to keep a lock
         self.awaited: dict[NodeName, float] = {}  # until when nothing is taken without each
         self._last_stopped_at = -math.inf
+        # The last result of discovery, and the connected and lost peers of earlier results.
+        self._ever_listed: set[NodeName] = set()
 
     # -- The rule ----------------------------------------------------------------------------------
 
@@ -127,6 +129,8 @@ class Quorum:
 
     def record_listing(self, names: Collection[NodeName]) -> None:
         """Record a result of discovery, which may be partial."""
+        peers = self.connected | self.lost.keys()
+        self._ever_listed = (self._ever_listed & peers).union(names)
         for name, loss in self.lost.items():
             if name in names:
                 loss.omitted_since = None
@@ -134,13 +138,17 @@ class Quorum:
     def drop_omitted(
         self, is_omitted: Callable[[NodeName], bool], now: float, prune_after: float
     ) -> list[NodeName]:
-        """Drop the peers that working discovery has omitted for long enough, and return them."""
+        """Drop the peers that working discovery has omitted for long enough, and return them.
+
+        A missing peer that it has never listed is kept: a list of seeds omits running nodes too.
+        """
         dropped = []
         for name, loss in tuple(self.lost.items()):
             if is_omitted(name):
                 if loss.omitted_since is None:
                     loss.omitted_since = now
-                if now - loss.omitted_since >= prune_after:
+                may_drop = name in self._ever_listed or name not in self.missing
+                if may_drop and now - loss.omitted_since >= prune_after:
                     self._remove(name)
                     dropped.append(name)
         return dropped

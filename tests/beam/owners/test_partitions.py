@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from barnacle_trio import Atom, PeerUnreachable
+from barnacle_trio import Atom, PeerUnreachable, epmd
 from barnacle_trio._beam.owners.merging import SETTLE_TIME
 from tests.lab.simulation import DISCOVERIES, REGISTRY, open_simulation
 
@@ -188,6 +188,19 @@ async def test_small_side_stays_stopped(autojump_clock, open_cluster, discovery)
         cluster["b"].kill()
         cluster["c"].kill()
         await expect_takeover(cluster, "a", AFTER_EXIT)
+
+
+@pytest.mark.parametrize(("small", "large"), [("a", "bc"), ("c", "ab")])
+async def test_list_of_seeds_does_not_drop_the_other_nodes(autojump_clock, small, large):
+    def only_seed(_cluster, _process):
+        return epmd(["a@memory"])
+
+    # Members connect to each other, although discovery lists only one of them.
+    async with open_simulation(run_singleton, "abc", discovery=only_seed, member=True) as cluster:
+        await trio.sleep(10)
+        cluster.network.split(small, large)
+        await expect_takeover(cluster, large, AFTER_SILENCE)
+        await expect_no_change(cluster, 90)
 
 
 async def test_owner_on_large_side_continues(autojump_clock, open_cluster):

@@ -80,6 +80,7 @@ def test_missing_peer_is_forgotten_after_a_minute_without_a_stop():
 
 def test_omission_must_last_for_prune_after():
     quorum = make_quorum("a", silent="bc")
+    quorum.record_listing({"b", "c"})
     is_omitted = {"b", "c"}.__contains__
     assert quorum.drop_omitted(is_omitted, 10, 60) == []
     quorum.record_listing({"c"})
