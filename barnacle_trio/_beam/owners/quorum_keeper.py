@@ -23,8 +23,8 @@ from .peer_search import FIRST_DELAYS, PeerSearch
 from .quorum import Quorum
 
 MAX_NAMED_PEERS = 5  # in the reason for a stop
-# Seconds for which a stopped node looks for its peers after it has refused a lock.
-SEARCH_AFTER_REFUSAL = 10.0
+# Seconds for which a stopped node reports its stop, and looks for its peers, after refusing a lock.
+NEEDED_AFTER_REFUSAL = 10.0
 
 
 class Stop(NamedTuple):
@@ -130,8 +130,11 @@ class QuorumKeeper:
 
     @property
     def is_needed(self) -> bool:
-        """Whether this node holds or wants a lock, a singleton or a shard."""
-        return self._needs > 0
+        """Whether this node holds or wants a lock, a singleton or a shard, or holds up a peer's.
+
+        That peer cannot report the stop, because the lock only looks taken to it.
+        """
+        return self._needs > 0 or trio.current_time() < self._last_refusal_at + NEEDED_AFTER_REFUSAL
 
     @property
     def has_rivals(self) -> bool:
@@ -218,7 +221,7 @@ class QuorumKeeper:
         else:
             # A tool that visits one node after another must not end up missing all of them. But an
             # owner cannot shrink its cluster by closing connections.
-            counts = _counts(connection) and (self.is_needed or not is_deliberate)
+            counts = _counts(connection) and (self._needs > 0 or not is_deliberate)
             was_closed = connection.reason != "silent"
             self._quorum.record_loss(name, now, counts=counts, may_return=was_closed)
             if is_deliberate and counts:
@@ -313,9 +316,7 @@ class QuorumKeeper:
 
     def _lacks_peers(self) -> bool:
         """Return whether missing peers hold up an owner, here or on a connected node."""
-        if self.may_take:
-            return False
-        return self.is_needed or trio.current_time() < self._last_refusal_at + SEARCH_AFTER_REFUSAL
+        return not self.may_take and self.is_needed
 
     def _should_connect(self, name: NodeName) -> bool:
         """Return whether to connect to a lost peer, which a program without locks would notice."""

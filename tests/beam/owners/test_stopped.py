@@ -114,6 +114,24 @@ async def test_stopped_node_refuses_the_locks_of_a_client(network, autojump_cloc
                 pass
 
 
+async def test_node_without_locks_reports_the_stop_that_holds_up_a_peer(
+    network, autojump_clock, caplog
+):
+    async with open_mesh(network) as (a, _, _), open_client(network, CLIENT) as client:
+        await client.connect(A)
+        await isolate(network)
+        assert a.status().stopped is None
+
+        with trio.move_on_after(60):
+            async with client.lock("x"):
+                pytest.fail("a stopped node has granted a lock")
+        assert a.status().stopped.missing == (B, C)
+        assert caplog.text.count("locks and singletons are stopped here") == 1
+
+        await trio.sleep(60)
+        assert a.status().stopped is None
+
+
 async def test_stopped_member_still_registers_names(network, autojump_clock):
     async with open_mesh(network, member=True) as (a, _, _):
         await isolate(network)
