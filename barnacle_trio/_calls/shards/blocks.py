@@ -348,9 +348,10 @@ class BlockTable:
         """Cancel all blocks. The timer must have ended."""
         self._is_stopped = True
         for block in tuple(self.blocks.values()):
-            if block.is_open:
-                block.shard.block_broke(block)
+            was_open = block.is_open
             block.cancel(reason)
+            if was_open:
+                block.shard.block_broke(block)
         if not self.blocks:
             self._emptied.set()
 

@@ -12,7 +12,7 @@ from barnacle_trio._calls.jobs.fair_queue import FairQueue
 from barnacle_trio._calls.jobs.job import with_cause
 from barnacle_trio._calls.jobs.pending import PendingJob, WorkerLink
 from barnacle_trio.etf import Pid
-from .protocol import KEY_MOVED, Address, Redirect
+from .protocol import KEY_FAILED, KEY_MOVED, Address, Redirect
 from .routes import Routes
 
 # A call follows this many redirects immediately. More mean that the workers disagree for now.
@@ -174,6 +174,11 @@ class KeyedDispatcher(Dispatcher):
             error._message = (
                 f"{worker.node} has cancelled the call, because it had to give up the key "
                 "(key_moved): the function may have run in part"
+            )
+        elif isinstance(error, ProcessDown) and error.reason is KEY_FAILED:
+            error._message = (
+                f"{worker.node} has cancelled the call, because the key's block has failed "
+                "(key_failed): the function may have run in part; see the log of the key's worker"
             )
         super().lost(worker, attempt, error, now)
 

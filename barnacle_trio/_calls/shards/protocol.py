@@ -14,6 +14,8 @@ WITHDRAW = Atom("withdraw")
 MOVED = Atom("moved")
 # The reason of a job that was cancelled, because its worker had to give up the key.
 KEY_MOVED = Atom("key_moved")
+# The reason of a job that was cancelled, because the block of its key ended by itself.
+KEY_FAILED = Atom("key_failed")
 # The key of a request that a worker has forwarded. No worker forwards it again.
 FORWARDED = Atom("forwarded")
 

@@ -15,7 +15,9 @@ import trio
 
 from barnacle_trio._base.errors import BarnacleError
 from barnacle_trio._execution.failure import Failure
+from barnacle_trio.etf import Atom
 from .blocks import Block, BlockTable
+from .protocol import KEY_FAILED, KEY_MOVED
 from .tickets import Pin, Ticket
 from .turns import KeyQueue
 
@@ -70,6 +72,7 @@ class Shard:
         self._nursery: trio.Nursery
         self._abort_scope: trio.CancelScope | None = None
         self._sleeper: trio.CancelScope | None = None
+        self._parked = trio.lowlevel.ParkingLot()  # Has the shard's task while that waits.
 
     @property
     def is_held(self) -> bool:
@@ -196,7 +199,10 @@ class Shard:
         """Cancel whatever uses the state of a block that ends without being asked to."""
         if block.table.serves_calls:
             queue = self._queues.get(block.key)
-            self._cancel(queue.running if queue else {}, "the block of the key has ended")
+            # A loss of the lock ends blocks too, perhaps before the shard's task has run. But it
+            # has already woken that task.
+            reason = KEY_FAILED if self._parked and not block.is_closing else KEY_MOVED
+            self._cancel(queue.running if queue else {}, reason)
             self._break_pins()
 
     def block_ended(self, block: Block, entry_failure: Failure | None) -> None:
@@ -295,7 +301,7 @@ class Shard:
         self._begin(Stage.FINISHING)
         self._admits_all_nested = False
         streams = {ticket: None for ticket in self._running if ticket.is_stream}
-        self._cancel(streams, "the key is moving to another node")
+        self._cancel(streams, KEY_MOVED)
         self.readmit_waiting()
 
         def is_done() -> bool:
@@ -316,7 +322,7 @@ class Shard:
     async def _close_keys(self) -> None:
         self._report_blocker()
         self._begin(Stage.CLOSING)
-        self._cancel(self._running, "the time for the hand-over of the key has ended")
+        self._cancel(self._running, KEY_MOVED)
         self._break_pins()
         for block in tuple(self.blocks):
             # The others close when their calls have ended.
@@ -351,10 +357,10 @@ class Shard:
         for block in tuple(self.blocks):
             block.cancel(reason)
         self._begin(Stage.CLOSING)
-        self._cancel(self._running, reason)
+        self._cancel(self._running, KEY_MOVED)
         self._break_pins()
 
-    def _cancel(self, tickets: dict[Ticket, None], reason: str) -> None:
+    def _cancel(self, tickets: dict[Ticket, None], reason: Atom) -> None:
         for ticket in tuple(tickets):
             if ticket in self._running and not ticket.is_cancelled:
                 ticket.is_cancelled = True
@@ -376,6 +382,6 @@ class Shard:
             if trio.current_time() >= deadline():
                 return False
             with trio.move_on_at(deadline()) as self._sleeper:
-                await trio.sleep_forever()
+                await self._parked.park()
             self._sleeper = None
         return True

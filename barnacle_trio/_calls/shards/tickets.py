@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from barnacle_trio._base.names import NodeName
     from barnacle_trio._execution.failure import Failure
+    from barnacle_trio.etf import Atom
 
 # The `ShardOwner`s, by name, of the node that runs the current call.
 current_owners: ContextVar[Mapping[str, object] | None] = ContextVar("shard owners", default=None)
@@ -52,8 +53,8 @@ class Ticket:
         """Fail the call without running it. The failure is logged, and other calls share it."""
         raise NotImplementedError
 
-    def on_cancel(self, reason: str) -> None:
-        """Cancel the admitted call. The shard still waits for its release."""
+    def on_cancel(self, reason: Atom) -> None:
+        """Cancel the admitted call, and tell its caller why. The shard waits for its release."""
         raise NotImplementedError
 
 

@@ -36,7 +36,6 @@ from .introductions import Introductions
 from .owner import ShardOwner
 from .protocol import (
     FORWARDED,
-    KEY_MOVED,
     MAX_NAMED_WORKERS,
     MOVED,
     WITHDRAW,
@@ -90,8 +89,8 @@ class _JobTicket(Ticket):
     def on_failure(self, failure: Failure) -> None:
         self.worker.defer(self, partial(self.worker.fail_entry, failure))
 
-    def on_cancel(self, reason: str) -> None:
-        self.worker.interrupt(self.request)
+    def on_cancel(self, reason: Atom) -> None:
+        self.worker.interrupt(self.request, reason)
 
 
 class _KeyedScheduler(Scheduler):
@@ -298,8 +297,8 @@ class KeyedWorker(JobWorker):
         self._release(ticket.request)
         self._fail(ticket.request, failure)
 
-    def interrupt(self, request: JobRequest) -> None:
-        """Stop an admitted job, because this node is giving up its key."""
+    def interrupt(self, request: JobRequest, reason: Atom) -> None:
+        """Stop an admitted job, because this node is giving up its key or has lost its state."""
         self.wake()
         if request.turn in self._turns:
             self._turns[request.turn].shorten()  # That returns the job if it has not started.
@@ -307,7 +306,7 @@ class KeyedWorker(JobWorker):
             return
 
         if request.turn in self._turns:
-            request.owner.finish(request, LOST, encode(KEY_MOVED), None)
+            request.owner.finish(request, LOST, encode(reason), None)
             self._cancel(request)
         else:
             self.refuse([request])

@@ -246,11 +246,25 @@ async def test_block_that_crashes_cancels_its_calls_before_it_reopens(autojump_c
     async with open_mesh(A) as (nursery, a):
         states = TENANTS.implement(open_key, keys=["acme"])
         await nursery.start(a.serve, states, hit.implement(slow_to_stop))
-        with pytest.raises(ProcessDown):
+        with pytest.raises(ProcessDown, match=r"block has failed \(key_failed\).*see the log"):
             await a.run(hit, "acme")
         await trio.sleep(4)
         assert steps == ["enter", "call ended", "enter"]
     assert "the subscription broke" in caplog.text
+
+
+async def test_loss_of_a_shard_is_not_reported_as_a_failure_of_its_blocks(autojump_clock):
+    async def expect_move(key):
+        with pytest.raises(ProcessDown, match="key_moved"):
+            await a.run(work, key, 100)
+
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, TENANTS.implement(Journal().block), work)
+        async with trio.open_nursery() as calls:
+            for number in range(50):  # Trio wakes a shard and its blocks in any order.
+                calls.start_soon(expect_move, f"key{number}")
+            await trio.sleep(5)
+            a._runtime.cluster.locks.record_freeze(20)
 
 
 async def test_blocks_share_no_context_with_calls(autojump_clock):
