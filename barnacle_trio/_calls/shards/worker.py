@@ -306,7 +306,7 @@ class KeyedWorker(JobWorker):
             return
 
         if request.turn in self._turns:
-            request.owner.finish(request, LOST, encode(reason), None)
+            request.owner.finish(request, *_describe_loss(request, reason))
             self._cancel(request)
         else:
             self.refuse([request])
@@ -387,9 +387,9 @@ class KeyedWorker(JobWorker):
             result = await self._function.forward(request.argument, key)
             return OK, self._options.encode(result, self._limits), None
         except ProcessDown as error:
-            return LOST, encode(error.reason), None
+            return _describe_loss(request, error.reason)
         except trio.ClosedResourceError:
-            return LOST, encode(NOCONNECTION), None
+            return _describe_loss(request, NOCONNECTION)
         except Exception as error:
             failure = Failure.capture(error)
             failure.take_exception()  # The owner has logged it.
@@ -439,3 +439,10 @@ class KeyedWorker(JobWorker):
         super()._stop(reason)
         for request in [*self._tickets, *self._forwarded]:
             self._cancel(request)
+
+
+def _describe_loss(request: JobRequest, reason: Any) -> tuple[Atom, Payload, None]:
+    """Return the outcome of a job that was stopped, and may have run in part."""
+    # A gen_server caller would get ``lost`` as ``busy``, which asks it to run the job again.
+    status = LOST if type(request.owner) is SubmitterSession else ERROR
+    return status, encode(reason), None

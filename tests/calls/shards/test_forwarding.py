@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from barnacle_trio import JobTimeoutError, ProcessDown, RemoteError, Shards, current_node, remote
+from barnacle_trio.etf import Atom
 from tests.calls.shards.keyed_cluster import TENANTS, key_of, open_cluster, where
 
 
@@ -172,3 +173,20 @@ async def test_worker_without_any_shards_gets_no_call_by_key(cluster, autojump_c
     b = await cluster.worker("b", keyed)
     await caller.connect(b.name)
     assert await caller.run(keyed, "acme") == b.name
+
+
+@pytest.mark.parametrize("asked", ["a@memory", "b@memory"])
+async def test_gen_server_caller_is_not_told_to_repeat_a_call_that_has_run(
+    cluster, autojump_clock, asked
+):
+    async def cordon_later():
+        await trio.sleep(1)
+        await b.cordon(grace=1)
+
+    keyed, _old = versions(locate)
+    a, b = [await cluster.worker(name, keyed) for name in "ab"]
+    caller = await cluster.caller()
+    cluster.nursery.start_soon(cordon_later)
+    request = {Atom("args"): [key_of(b, a), 100]}
+    reply = await caller.call((keyed._definition.wire_name, asked), request)
+    assert reply == (Atom("error"), Atom("key_moved"))
