@@ -20,6 +20,8 @@ from .listing import MAX_OPEN_KEYS, KeysByShard, Listing
 from .runners import KeysRunner, Runner
 
 IDLE_TIMEOUT = 120.0  # Seconds without a call or a stream after which a key closes.
+# Seconds for the exit of such a key. Later calls wait for it, and no hand-over limits it.
+IDLE_EXIT_TIMEOUT = 60.0
 # Above this share of `MAX_OPEN_KEYS`, each new key closes an idle one. Exits need the rest.
 CROWDED_SHARE = 0.9
 BUSY_RETRY_DELAY = 1.0  # Seconds until a key that could not open or close yet is checked again.
@@ -170,6 +172,8 @@ class BlockTable:
             with block.scope:
                 await trio.lowlevel.checkpoint_if_cancelled()
                 failure = await self._runner.run(block)
+            if block.scope.cancelled_caught and trio.current_time() >= block.scope.deadline:
+                failure = Failure.capture(_exit_timeout())
         finally:
             self._on_end(block, failure)
 
@@ -220,7 +224,12 @@ class BlockTable:
         if block.shard.is_pinned:
             self._check_later(block.shard.index, block.key, BUSY_RETRY_DELAY)
         else:
-            block.close()
+            self._close_idle(block)
+
+    def _close_idle(self, block: Block) -> None:
+        if self.serves_calls and not block.is_closing:
+            block.scope.deadline = trio.current_time() + IDLE_EXIT_TIMEOUT
+        block.close()
 
     # -- Listed keys -------------------------------------------------------------------------------
 
@@ -261,7 +270,7 @@ class BlockTable:
             if self.serves_calls and shard.is_pinned:
                 self._check_later(shard.index, key, BUSY_RETRY_DELAY)
             else:
-                block.close()
+                self._close_idle(block)
         elif block is not None:
             self.mark_busy(block)
         elif shard.is_serving and key not in self._finished.get(shard.index, ()):
@@ -357,3 +366,10 @@ class BlockTable:
 
     async def wait_stopped(self) -> None:
         await self._emptied.wait()
+
+
+def _exit_timeout() -> TimeoutError:
+    return TimeoutError(
+        f"its exit did not end within {IDLE_EXIT_TIMEOUT:g} s, and was cancelled: if the block has "
+        "a nursery, cancel its tasks after the `yield`"
+    )

@@ -145,6 +145,29 @@ async def test_call_waits_for_the_exit_of_its_idle_key(autojump_clock):
         assert steps == ["enter", "exit", "enter"]
 
 
+@pytest.mark.parametrize("is_listed", [False, True])
+async def test_exit_that_hangs_does_not_block_its_key_for_ever(is_listed, autojump_clock, caplog):
+    listed = ["acme"] if is_listed else []
+
+    async def list_keys():
+        return listed
+
+    @asynccontextmanager
+    async def open_key(key):
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(trio.sleep_forever)
+            yield
+
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, TENANTS.implement(open_key, keys=list_keys), work)
+        await a.run(work, "acme")
+        listed = []
+        await trio.sleep(30 if is_listed else 125)
+        assert await a.run(work.options(timeout=60), "acme") == "acme"
+        assert snapshot(a).failed_exits == 1
+    assert "did not end within 60 s" in caplog.text
+
+
 async def test_stream_keeps_its_key_open_and_takes_no_turn(autojump_clock):
     journal = Journal()
     async with open_mesh(A) as (nursery, a):
