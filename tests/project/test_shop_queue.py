@@ -100,7 +100,8 @@ async def test_order_runs_once_after_a_partition(
     for peer in peers:
         network.cut(isolated, peer)
     await trio.sleep(25)
-    assert "owns the queue" in capsys.readouterr().out  # A second owner.
+    takeovers = capsys.readouterr().out.count("owns the queue")
+    assert takeovers == (1 if position == 0 else 0)  # An isolated standby stays one.
 
     for peer in peers:
         network.heal(isolated, peer)
