@@ -72,10 +72,10 @@ async def measure(data: bytes) -> int:
 async def serve(name, cookie):
     from barnacle_trio._calls.jobs import protocol
 
-    def decode(packed, limits, decode=protocol.decode_payload):
+    def decode(packed, *arguments, decode=protocol.decode_payload):
         if protocol.packed_size(packed) > 100_000:
             raise MemoryError
-        return decode(packed, limits)
+        return decode(packed, *arguments)
 
     protocol.decode_payload = decode
     async with open_node(name, cookie=cookie) as node, trio.open_nursery() as nursery:
