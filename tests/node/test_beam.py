@@ -99,8 +99,9 @@ async def test_reconnects_leak_nothing(erlang):
             assert await beam.eval(f"erlang:disconnect_node('{node.name}')") == "true"
             await node.nodes.wait_value(frozenset())
         await trio.testing.wait_all_tasks_blocked()
-        assert count_open_sockets() == sockets
-        assert trio.lowlevel.current_statistics().tasks_living == tasks
+        # For a few seconds, the node tries the peer's port, to learn whether it has exited.
+        await until(lambda: trio.lowlevel.current_statistics().tasks_living == tasks)
+        await until(lambda: count_open_sockets() == sockets)
 
 
 @pytest.mark.slow

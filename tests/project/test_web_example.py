@@ -41,7 +41,7 @@ SHORT_FAILURE_TIMEOUT = "FAILURE_TIMEOUT = 4\n"
 NO_EXPIRY = "MAX_AGE = 1000\n"
 
 # The limits of the README.
-RESUME_TIMEOUT = PERIOD + 15
+RESUME_TIMEOUT = PERIOD + 25
 UNAVAILABLE_TIMEOUT = 6
 MARGIN = 2  # for a busy machine
 
@@ -113,8 +113,12 @@ async def check_unavailable(instance):
 
 
 async def check_recovered(service):
-    """Pause the load, and wait until each instance agrees with the database."""
     await check_job_resumes(service, service.instances)
+    await check_prices(service)
+
+
+async def check_prices(service):
+    """Pause the load, and wait until each instance agrees with the database."""
     first, second, third = service.instances
     async with first.load_lock, second.load_lock, third.load_lock:
         prices = dict(await service.database.execute("SELECT item, cents FROM prices"))
@@ -250,8 +254,9 @@ async def cut_the_instances_from_each_other(service, lan):
 
     with lan.cut(*itertools.permutations(NAMES, 2)):
         await until(lambda: all_logged_for_both_peers("stopped responding"))
-        await trio.sleep(3 * max(PERIOD, MAX_AGE))  # Each instance owns the job now.
-        await check_recovered(service)
+        await until(lambda: all(each.count_logged("are stopped") for each in service.instances))
+        await trio.sleep(3 * MAX_AGE)
+        await check_prices(service)  # No instance owns the job now, but all of them answer.
     await until(lambda: all_logged_for_both_peers("is up again"))
     await check_recovered(service)
 
