@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextvars import ContextVar, copy_context
 from types import ModuleType
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from .context_reads import ReadHook
 from .errors import ConfigurationError
@@ -22,15 +22,16 @@ variables: list[ContextVar[Any]] = []
 class _Waiting:
     """The values of one call that had no registered variable when the call started, by name."""
 
-    __slots__ = ("__weakref__", "values")
+    __slots__ = ("__weakref__", "is_overtaken", "values")
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self.values = values
+        self.is_overtaken = False  # whether one of the variables has been registered since
 
 
 _waiting: ContextVar[_Waiting] = ContextVar("values without a variable")
 _all_waiting: WeakSet[_Waiting] = WeakSet()  # Each lives as long as a context of its call.
-_overtaken: WeakSet[_Waiting] = WeakSet()  # Those for which a variable has been registered since.
+_overtaken: set[ref[_Waiting]] = set()  # The hook tests this often, and a `WeakSet` is slow.
 
 
 def propagate_context[Value: str | None](variable: ContextVar[Value]) -> ContextVar[Value]:
@@ -45,8 +46,8 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
     clients in this process. Nothing travels back to the caller.
 
     The caller and the worker must both register a variable of the same name. The worker may do so
-    during a call, as with a lazy import. But the other calls that are running then may still see
-    the default if they read the variable through a callback, such as a ``default_factory``.
+    during a call, as with a lazy import. This process then runs Python code more slowly until
+    the other calls that were running have continued, and so have got their values.
 
     A peer can set no other variable, but it can give this one any value, so the value is not
     authentication.
@@ -88,13 +89,17 @@ def set_values(values: Mapping[str, str]) -> None:
     """Set the registered variables in the current context, and let the other values wait."""
     # In this order, no value is lost if another thread registers its variable meanwhile.
     if unregistered := _without_variable(values):
-        waiting = _Waiting(unregistered)
-        _waiting.set(waiting)
-        _all_waiting.add(waiting)
+        _keep_waiting(unregistered)
 
     for variable in variables:
         if variable.name in values:
             variable.set(values[variable.name])
+
+
+def _keep_waiting(values: Mapping[str, str]) -> None:
+    waiting = _Waiting(values)
+    _waiting.set(waiting)
+    _all_waiting.add(waiting)
 
 
 def _without_variable(values: Mapping[str, str]) -> dict[str, str]:
@@ -110,8 +115,10 @@ def _reach_running_calls(name: str) -> None:
     if not overtaken:
         return
 
+    for waiting in overtaken:
+        waiting.is_overtaken = True
+        _overtaken.add(ref(waiting, _overtaken.discard))
     _set_waiting_values()
-    _overtaken.update(overtaken)
     if not _read_hook.install():
         raise ConfigurationError(
             f"the context variable {name!r} cannot get its value in the calls that are running, "
@@ -122,9 +129,10 @@ def _reach_running_calls(name: str) -> None:
 def _set_waiting_values() -> None:
     """Give the current call's waiting values to their variables, unless the call has set those."""
     waiting = _waiting.get(None)
-    if waiting is None:
+    if waiting is None or not waiting.is_overtaken:
         return
 
+    _keep_waiting(waiting.values)  # The old object ends when every context has replaced it.
     context = copy_context()
     for variable in variables:
         if variable.name in waiting.values and variable not in context:

@@ -4,12 +4,13 @@ import gc
 import sys
 import threading
 from contextvars import Context, ContextVar, copy_context
-from functools import cache
+from functools import cache, partial
 
 import pytest
 import trio
 
 from barnacle_trio import Atom, ConfigurationError, propagate_context, remote
+from barnacle_trio._base import context_reads
 from barnacle_trio._base.context_reads import TOOL_IDS
 from barnacle_trio._base.propagation import current_values, set_values, variables
 from barnacle_trio._calls.remote.propagation import MAX_VALUE_BYTES, MAX_WAITING_VALUES
@@ -58,7 +59,7 @@ async def test_threads_that_started_before_the_import_get_their_values(import_te
     assert await call_concurrently(whose) == TENANTS
 
 
-@pytest.mark.parametrize("read", ["directly", "by a bound method", "in a thread"])
+@pytest.mark.parametrize("read", ["directly", "by a bound method", "by a callback", "in a thread"])
 async def test_tasks_that_started_before_the_import_get_their_values(import_tenant, read):
     started = []
     all_started = trio.Event()
@@ -74,6 +75,8 @@ async def test_tasks_that_started_before_the_import_get_their_values(import_tena
         get = tenant.get
         if read == "in a thread":
             return await trio.to_thread.run_sync(get)
+        if read == "by a callback":  # Compiled code makes this read, as pydantic's factories do.
+            return partial(get)()
         return tenant.get() if read == "directly" else get()
 
     assert await call_concurrently(whose) == TENANTS
@@ -127,6 +130,38 @@ def test_monitoring_ends_with_the_calls_that_need_it(import_tenant):
     gc.collect()
     assert tenant.get() == "public"
     assert not is_monitoring()
+
+
+def test_monitoring_ends_once_each_task_has_its_value(import_tenant):
+    gc.collect()
+    call_context = copy_context()
+    call_context.run(set_values, {"tenant": "ann"})
+    child_context = call_context.copy()
+    tenant = import_tenant()
+
+    assert call_context.run(lambda: tenant.get()) == "ann"
+    assert is_monitoring()
+    assert child_context.run(lambda: tenant.get()) == "ann"
+    assert not is_monitoring()
+
+
+def test_task_that_keeps_the_process_slow_is_reported_once(import_tenant, monkeypatch, caplog):
+    gc.collect()
+    monkeypatch.setattr(context_reads, "WARNING_DELAY", 0)
+    context = copy_context()
+    context.run(set_values, {"tenant": "ann"})
+    import_tenant()
+    assert caplog.text.count("import its module before serving functions") == 1
+
+
+def test_second_variable_reaches_a_call_that_has_the_first(import_tenant):
+    context = copy_context()
+    context.run(set_values, {"tenant": "ann", "user": "bob"})
+    tenant = import_tenant()
+    assert context.run(lambda: tenant.get()) == "ann"
+
+    user = propagate_context(ContextVar("user", default="nobody"))
+    assert context.run(lambda: user.get()) == "bob"
 
 
 def test_registration_fails_if_it_cannot_reach_the_running_calls(import_tenant, monkeypatch):
