@@ -41,9 +41,12 @@ class LostFunctions:
         if function := function_of(group):
             self._withdrawals[group] = _Withdrawal(function, peer, trio.current_time())
 
-    def record_peer_down(self, change: PeerDown) -> None:
-        """Record the end of a connection, after the peer was removed from its groups."""
-        if change.reason not in ("lost", "silent", "replaced"):
+    def record_peer_down(self, change: PeerDown, *, has_crashed: bool) -> None:
+        """Record the end of a connection, after the peer was removed from its groups.
+
+        A peer that ``has_crashed`` is reported as ``left`` if no barnacle wants it.
+        """
+        if not has_crashed and change.reason not in ("lost", "silent", "replaced"):
             return
 
         earliest = trio.current_time() - MAX_UNWIND_SECONDS

@@ -148,7 +148,10 @@ class StatusCollector:
         if isinstance(change, PeerDown):
             self._report_stall()  # It may be the cause, so it comes first in the log.
             self.overview.down(name, change.reason)
-            self.lost_functions.record_peer_down(change)
+            has_crashed = (
+                previous is not None and previous.peer_said_goodbye and not previous.peer_has_left
+            )
+            self.lost_functions.record_peer_down(change, has_crashed=has_crashed)
             self._min_connected = min(self._min_connected, self.overview.connected)
             return
 

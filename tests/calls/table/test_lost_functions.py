@@ -72,6 +72,18 @@ async def test_function_of_a_silent_worker_is_marked_for_an_hour(autojump_clock,
         assert await marks(other) == {"greet": []}
 
 
+@pytest.mark.parametrize("has_crashed", [True, False])
+async def test_crash_counts_even_if_no_barnacle_wants_the_worker(
+    autojump_clock, network, has_crashed
+):
+    async with open_worker(network, OTHER, greet) as other:
+        with suppress(ExceptionGroup):
+            async with open_worker(network, MAILER, send_mail, peer=OTHER):
+                if has_crashed:
+                    raise ZeroDivisionError
+        assert (await marks(other)).get("send_mail") == (["lost"] if has_crashed else None)
+
+
 async def test_node_that_connects_later_learns_of_the_loss(autojump_clock, network):
     async with open_worker(network, OTHER, greet) as other, network.open_node("new@h") as viewer:
         await crash(network, other, MAILER, send_mail)
