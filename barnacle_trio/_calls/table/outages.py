@@ -107,12 +107,19 @@ def _shared_streak(activity: Mapping[str, Activity]) -> dict[str, str]:
         streak = sum(min(worker.failures, worker.consecutive_errors) for worker in workers)
     else:
         return {}
-    # Without a recent error, an outage that has ended would mark an idle function for ever.
-    if streak < FAILING_STREAK or not any(worker.errors for worker in workers):
+    if streak < FAILING_STREAK:
         return {}
 
     nodes = sorted(node for node, worker in activity.items() if worker.consecutive_errors)
     text = f"the last {streak} calls on {name_nodes(nodes)} have failed"
+    if not any(worker.errors for worker in workers):  # These are the errors of the last minute.
+        age = min(activity[node].seconds_since_last_error for node in nodes)
+        duration = max(activity[node].seconds_since_first_error for node in nodes) - age
+        # The mark stays for as long again as the errors have lasted. That bridges the gaps between
+        # rare calls, while an outage that has ended does not mark an idle function for ever.
+        if age > duration:
+            return {}
+        text += f", the latest {format_duration(age)} ago"
     return {"errors": f"{text}: {_advise_on_errors(nodes)}"}
 
 

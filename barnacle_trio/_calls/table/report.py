@@ -38,7 +38,8 @@ class Activity(NamedTuple):
     persist, it ``is_overloaded``. ``interrupted`` counts other cancellations of running calls.
     ``stall_seconds`` is the time for which calls have run without any ending, and
     ``stall_location`` the line of the oldest. Unlike ``errors``, ``consecutive_errors`` and
-    ``failures`` count a batch once.
+    ``failures`` count a batch once. The first and the last error are those of
+    ``consecutive_errors``.
     """
 
     name: str
@@ -63,6 +64,8 @@ class Activity(NamedTuple):
     interrupted: int = 0
     is_stream: bool = False
     is_overloaded: bool = False
+    seconds_since_first_error: float = 0.0
+    seconds_since_last_error: float = MAX_NUMBER
 
     @property
     def runs(self) -> int:
@@ -184,7 +187,8 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             rows = _rows(fields["declared"], MAX_FUNCTIONS, _text, _text, _count)
             declared = [Declared(*row) for row in rows]
 
-        rows = _rows(fields["activity"], max_rows, *_ACTIVITY_COLUMNS)
+        # Version 2.0.0 does not send the last two columns.
+        rows = _rows(fields["activity"], max_rows, *_ACTIVITY_COLUMNS, optional=2)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]
@@ -205,12 +209,13 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
         raise ValueError("malformed report") from error
 
 
-def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any]) -> list[Any]:
+def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any], optional: int = 0) -> list[Any]:
     """Check each value with the function for its column. A later release may add columns."""
     if type(rows) is not list or len(rows) > max_rows:
         raise ValueError(f"expected a list of at most {max_rows} rows")
-    if any(len(row) < len(columns) for row in rows):
-        raise ValueError(f"expected {len(columns)} values in each row")
+    required = len(columns) - optional
+    if any(len(row) < required for row in rows):
+        raise ValueError(f"expected {required} values in each row")
     return [[check(value) for check, value in zip(columns, row, strict=False)] for row in rows]
 
 
@@ -244,4 +249,5 @@ _ACTIVITY_COLUMNS = (
     *(_count, _number, _text, _problems),  # stuck_calls to problems
     *(_count, _number, _count, _text, _number, _text),  # consecutive_errors to stall_location
     *(_count, _count, _count, _count, bool, bool),  # failures to is_overloaded
+    *(_number, _number),  # seconds_since_first_error and seconds_since_last_error
 )

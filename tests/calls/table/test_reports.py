@@ -30,6 +30,11 @@ def test_report_survives_encoding():
     assert decode_report(short, {REPORT.digest: [EMBED]}, 10) == REPORT
 
 
+def test_activity_of_version_2_lacks_the_last_columns():
+    fields = json.loads(encode_report(REPORT, with_declared=True)) | {"activity": [BUSY[:-2]]}
+    assert decode_report(json.dumps(fields).encode(), {}, 10) == REPORT
+
+
 def test_problem_with_long_paths_keeps_its_end():
     text = f"a call in {'/folder' * 40} waits for one in {'/folder' * 40}: raise max_concurrent"
     report = Report.create([EMBED], [BUSY._replace(problems=[("deadlock", text)])], [])
@@ -44,13 +49,14 @@ def test_problem_with_long_paths_keeps_its_end():
         {"declared": None},
         {"declared": [[1, "", 1]]},
         {"declared": [EMBED] * (MAX_FUNCTIONS + 1)},
-        {"activity": [BUSY[:-1]]},
+        {"activity": [BUSY[:-3]]},
         {"activity": [BUSY._replace(rate=float("nan"))]},
         {"activity": [BUSY._replace(errors=10**400)]},
         {"activity": [BUSY._replace(run_times=[(1, 1)] * 100)]},
         {"activity": [BUSY._replace(problems=[("batch", 1)])]},
         {"activity": [BUSY._replace(problems=[("batch", "")] * 100)]},
         {"activity": [BUSY._replace(seconds_since_success="never")]},
+        {"activity": [BUSY._replace(seconds_since_last_error=-1)]},
         {"activity": [BUSY._replace(stall_location=None)]},
         {"left_out": -1},
         {"queues": [QUEUE] * 11},
