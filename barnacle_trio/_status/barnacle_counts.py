@@ -29,7 +29,7 @@ class BarnacleCounts:
         )
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _NameInUse:
     """The barnacles that share a name, while at least one of them is open."""
 

@@ -5,7 +5,6 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -292,12 +291,12 @@ class ConnectionManager:
 
         self._clock = DetectorClock(settings.timeouts.interval)
         self._default_timeouts = settings.timeouts
-        self._python_timeouts = replace(settings.timeouts, python=True)
+        self._python_timeouts = settings.timeouts._replace(python=True)
         self._beam_timeouts = settings.timeouts
         if settings.member:
             # This node is a cluster member. If it dropped a BEAM node before the other members did,
             # they would disconnect this node.
-            self._beam_timeouts = replace(settings.timeouts, failure_timeout=math.inf)
+            self._beam_timeouts = settings.timeouts._replace(failure_timeout=math.inf)
 
         # Maps each peer that is known to answer probes to its creation.
         self._responsive_peers: BoundedDict[NodeName, int] = BoundedDict(MAX_REMEMBERED_PEERS)

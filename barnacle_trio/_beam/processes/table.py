@@ -27,7 +27,7 @@ type ServiceHandler = Callable[[NodeName, Any, int], None]
 type WatchKey = bytes
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class LinkEnd:
     """The local side of a link.
 

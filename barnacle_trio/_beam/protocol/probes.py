@@ -11,9 +11,8 @@ A tick is an empty keepalive frame. A probe is a ping request, to which the peer
 import enum
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import auto
-from typing import Any
+from typing import Any, NamedTuple
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio.etf import Atom, Pid, Reference
@@ -45,8 +44,7 @@ class Due(enum.Flag):
     STALLED = auto()
 
 
-@dataclass(frozen=True)
-class Timeouts:
+class Timeouts(NamedTuple):
     """How long a peer may be silent, in seconds.
 
     ``failure_timeout`` applies to a peer whose current incarnation has answered a probe, and to a

@@ -17,7 +17,7 @@ MAX_LISTED_NODES = 20
 MAX_LISTED_SIGNATURES = 3
 
 
-@dataclass
+@dataclass(eq=False)
 class _Function:
     """What all nodes have reported about one function."""
 

@@ -19,7 +19,7 @@ CHANGED_CAUSE_BURST = 5
 CHANGED_CAUSE_INTERVAL = 360.0  # seconds
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class LoggedFailures:
     """What the log says about the failed dials of one peer."""
 

@@ -60,7 +60,7 @@ def _check_policy(policy: object) -> None:
         raise ConfigurationError(f"restart_policy must be a RestartPolicy, got {safe_repr(policy)}")
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Crash:
     task: RestartTracker
     counts_until: float

@@ -63,7 +63,7 @@ class Host(Protocol):
     def mark_drained(self) -> None: ...
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class _Server:
     """A running call of `Node.serve`, or of a similar method."""
 

@@ -11,7 +11,7 @@ from tests.benchmarks.compare.workloads import WORKLOADS
 
 GROUPS = tuple(dict.fromkeys(workload.group for workload in WORKLOADS))
 DEFAULT_NAMES = (*GROUPS, "workers", "distance")
-NAMES = (*DEFAULT_NAMES, "cluster", "idle", "shards")
+NAMES = (*DEFAULT_NAMES, "cluster", "idle", "features", "shards")
 
 
 def parse_arguments():
@@ -49,6 +49,8 @@ def main():
         run_to_end("large_cluster.main", options.rounds)
     if "idle" in options.names:
         run_to_end("many_workers.measure_idle", options.workers)
+    if "features" in options.names:
+        run_to_end("features.main", options.rounds)
     if "shards" in options.names:
         run_to_end("shards.main", options.rounds)
     print(f"\n{perf_counter() - started_at:.0f} s, load {os.getloadavg()[0]:.1f}")
