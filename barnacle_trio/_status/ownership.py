@@ -7,8 +7,8 @@ from typing import NamedTuple
 from .conditions import ATTENTION_DELAY, format_duration
 from .model import Headline, ShardsInfo, StatusFinding, StopInfo
 
-# Seconds after which a shard that has not arrived is unowned, and a key that holds up its shard is
-# a problem. By default, a hand-over gives 10 s to running calls, and 10 s to the keys' exits.
+# Seconds after which a shard that has not arrived is unowned, and a key that holds up its shard or
+# its calls is a problem. By default, a hand-over gives 10 s to running calls, and 10 s to exits.
 MAX_HAND_OVER_SECONDS = 30.0
 MAX_SHARD_FINDINGS = 10
 
@@ -57,6 +57,13 @@ def _shard_problems(info: ShardsInfo) -> Iterator[_Problem]:
             "Its shard moves only when the key's code has ended"
         )
         yield _Problem("a key holds up a hand-over", f"{info.name}: {text}")
+
+    if info.opening and (oldest := info.opening[0]).for_s > MAX_HAND_OVER_SECONDS:
+        text = (
+            f"the key {oldest.key} has been opening for {format_duration(oldest.for_s)}. Its calls "
+            "wait until its block reaches the `yield`"
+        )
+        yield _Problem("a key does not open", f"{info.name}: {text}")
 
     if info.crashing:
         first = info.crashing[0]

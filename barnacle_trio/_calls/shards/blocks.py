@@ -14,11 +14,15 @@ import trio
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.task_context import detach_decimal_context
 from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._execution.disposable_task import run_in_disposable_task
 from barnacle_trio._execution.failure import Failure
 from .failures import KeyFailures
 from .listing import MAX_OPEN_KEYS, KeysByShard, Listing
+from .open_keys import Entries
 from .runners import KeysRunner, Runner
 
+# Seconds for a key's entry. One that hangs, as on a dead connection, would block its key for ever.
+ENTRY_TIMEOUT = 300.0
 IDLE_TIMEOUT = 120.0  # Seconds without a call or a stream after which a key closes.
 # Seconds for the exit of such a key. Later calls wait for it, and no hand-over limits it.
 IDLE_EXIT_TIMEOUT = 60.0
@@ -45,6 +49,7 @@ class Home(Protocol):
     def is_pinned(self) -> bool: ...
     def is_in_use(self, key: Any) -> bool: ...
     def start_task(self, function: Callable[..., Any], *args: Any, name: str) -> None: ...
+    async def outlast_shard(self) -> None: ...
     def block_opened(self, block: Block) -> None: ...
     def block_broke(self, block: Block) -> None: ...
     def block_ended(self, block: Block, entry_failure: Failure | None) -> None: ...
@@ -70,14 +75,16 @@ class Block:
 
     @trio.lowlevel.enable_ki_protection
     def opened(self, state: Any, request_exit: Callable[[], object]) -> None:
+        if self.scope.cancel_called and not self.is_closing:  # Its entry has timed out.
+            return
+
         self._request_exit = request_exit
         if self.is_closing:  # The entry has ended before its cancellation could reach it.
             request_exit()
             return
 
         self.is_open = True
-        self.table.entries[self.key] = (self.shard.index, state)
-        self.table.block_opened(self)
+        self.table.block_opened(self, state)
 
     @trio.lowlevel.enable_ki_protection
     def ending(self) -> None:
@@ -102,8 +109,7 @@ class Block:
     def _hide(self) -> None:
         if self.is_open:
             self.is_open = False
-            del self.table.entries[self.key]
-            self.table.mark_busy(self)
+            self.table.block_hidden(self)
 
 
 class BlockTable:
@@ -111,7 +117,8 @@ class BlockTable:
 
     Attributes:
       blocks: the block of each key that is opening, open or closing.
-      entries: the shard and the state of each open key.
+      entries: the open keys.
+      openings: the blocks that have not reached their ``yield``, and when each has started.
     """
 
     def __init__(
@@ -124,16 +131,19 @@ class BlockTable:
         serves_calls: bool,
     ) -> None:
         self.blocks: dict[Any, Block] = {}
-        self.entries: dict[Any, tuple[int, Any]] = {}
+        self.entries = Entries()
+        self.openings: dict[Block, float] = {}
         self.failures = failures
         self.serves_calls = serves_calls
         self._runner = runner
         self._listing = listing
         self._shards = shards
         self._context = copy_context()
+        self._has_leaked_nursery = False
 
         self._listed: KeysByShard = listing.fixed
         self._has_list = listing.function is None
+        self._settled: set[int] = set()  # shards whose listed keys were found to be open
         self._finished: dict[int, set[Any]] = defaultdict(set)  # tasks that have returned
         # When to close each key that is unused and not listed, the earliest first.
         self._idle: OrderedDict[Block, float] = OrderedDict()
@@ -161,6 +171,9 @@ class BlockTable:
     def _open(self, shard: Home, key: Any) -> None:
         block = self.blocks[key] = Block(self, shard, key)
         shard.blocks[block] = None
+        if self.serves_calls:
+            self.openings[block] = now = trio.current_time()
+            block.scope.deadline = now + ENTRY_TIMEOUT
         # The task gets a copy of this context, and nothing from the call that has led here.
         self._context.copy().run(shard.start_task, self._run, block, name=self._runner.name)
 
@@ -171,22 +184,41 @@ class BlockTable:
         try:
             with block.scope:
                 await trio.lowlevel.checkpoint_if_cancelled()
-                failure = await self._runner.run(block)
+                if self._has_leaked_nursery:
+                    failure = await run_in_disposable_task(self._runner.run, block)
+                else:
+                    failure = await self._runner.run(block)
             if block.scope.cancelled_caught and trio.current_time() >= block.scope.deadline:
-                failure = Failure.capture(_exit_timeout())
+                failure = Failure.capture(_timeout_error(block))
         finally:
             self._on_end(block, failure)
+            # If the user's code has left a nursery open, the end of this task would cancel the
+            # other keys of its shard. A second task for each key prevents that, but nearly doubles
+            # its memory. So only a function that has leaked once gets one.
+            if trio.lowlevel.current_task().child_nurseries:
+                self._has_leaked_nursery = True
+                await block.shard.outlast_shard()  # noqa: ASYNC102 - only a cancellation ends it
 
-    def block_opened(self, block: Block) -> None:
+    def block_opened(self, block: Block, state: Any) -> None:
+        self.entries.add(block.key, block.shard.index, state)
+        if self.openings.pop(block, None) is not None:
+            block.scope.deadline = math.inf
         self.failures.record_start(block.key)
         if not block.shard.is_in_use(block.key):
             self.mark_idle(block)
         block.shard.block_opened(block)
 
+    def block_hidden(self, block: Block) -> None:
+        """Remove the state of a block that was open."""
+        self.entries.remove(block.key)
+        self._settled.discard(block.shard.index)
+        self.mark_busy(block)
+
     def _on_end(self, block: Block, failure: Failure | None) -> None:
         key, shard = block.key, block.shard
         block.ending()
         del self.blocks[key], shard.blocks[block]
+        self.openings.pop(block, None)
         if self._is_stopped and not self.blocks:
             self._emptied.set()
 
@@ -247,9 +279,11 @@ class BlockTable:
         """Return those of the shards whose listed keys are all known to be open."""
         if not self._has_list:
             return set()
-        is_open = self.entries.__contains__
-        listed = shards & self._listed.keys()
-        return shards - {index for index in listed if not all(map(is_open, self._listed[index]))}
+        is_open = self.entries.by_key.__contains__
+        for index in shards - self._settled:
+            if all(map(is_open, self._listed.get(index, ()))):
+                self._settled.add(index)
+        return shards & self._settled
 
     def _is_listed(self, index: int, key: Any) -> bool:
         return key in self._listed.get(index, ())
@@ -312,6 +346,7 @@ class BlockTable:
 
         previous, self._listed = self._listed, dict(listed)
         self._has_list = True
+        self._settled.clear()
         for index in previous.keys() | listed.keys():
             if self._shards[index].is_held:
                 for key in listed[index].symmetric_difference(previous.get(index, ())):
@@ -368,7 +403,12 @@ class BlockTable:
         await self._emptied.wait()
 
 
-def _exit_timeout() -> TimeoutError:
+def _timeout_error(block: Block) -> TimeoutError:
+    if not block.was_entered:
+        return TimeoutError(
+            f"the key's block did not reach its `yield` within {ENTRY_TIMEOUT:g} s, and was "
+            "cancelled: give its I/O a timeout, or run long work in a task of the block"
+        )
     return TimeoutError(
         f"its exit did not end within {IDLE_EXIT_TIMEOUT:g} s, and was cancelled: if the block has "
         "a nursery, cancel its tasks after the `yield`"

@@ -111,8 +111,9 @@ class Shards[Key]:
 
         If the entry raises, the waiting calls fail with that exception, and the next call tries
         again. If the block fails while it is open, as when a task in its nursery raises, the key's
-        running calls are cancelled. A failed exit is logged, and shows in the status. The exit of
-        an idle key fails if it takes over a minute, and is then cancelled.
+        running calls are cancelled. A failed exit is logged, and shows in the status. An entry
+        fails if it takes over five minutes, and the exit of an idle key if it takes over one. They
+        are then cancelled.
 
         A worker has at most 200,000 open keys of one `Shards`. Near that limit, the keys that have
         been idle longest close early. At the limit, calls for further keys fail.

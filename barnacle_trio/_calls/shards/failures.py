@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._base.formatting import one_line, safe_repr
+from barnacle_trio._base.formatting import one_line
 from barnacle_trio._base.logs import CRASH_INTERVAL, LogLimiter, RateLimitedLogger, error_kind
 from barnacle_trio._base.rates import backoff
 from barnacle_trio._core.supervision.crashes import (
@@ -18,6 +18,7 @@ from barnacle_trio._core.supervision.crashes import (
 from barnacle_trio._core.supervision.restarts import MIN_RESTART_DELAY
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.failure_log import logger as failure_logger
+from .keys import describe_key
 from .snapshot import CrashLoop, FailedExit
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -97,7 +98,7 @@ class KeyFailures:
     def record_failed_exit(self, key: Any, failure: Failure) -> None:
         self._totals.failed_exits += 1
         error = one_line(failure.type_name)
-        self._totals.last_failed_exit = FailedExit(safe_repr(key), error, trio.current_time())
+        self._totals.last_failed_exit = FailedExit(describe_key(key), error, trio.current_time())
         self._log(f"{self._describe(key)} failed while its key was closing", "exit", failure)
 
     def record_failed_poll(self, name: str, failure: Failure | None, timeout: float) -> None:
@@ -120,7 +121,7 @@ class KeyFailures:
         return [(key, streak) for key, streak in self._alarming.items() if not streak.is_over(now)]
 
     def _describe(self, key: Any) -> str:
-        return f"{self._function_name}({safe_repr(key)})"
+        return f"{self._function_name}({describe_key(key)})"
 
     def _log(self, text: str, step: str, failure: Failure) -> None:
         error = failure.exception  # The waiting calls need it too, for their `raises`.
@@ -130,4 +131,4 @@ class KeyFailures:
 
 
 def describe_crash_loop(key: Any, streak: _Streak) -> CrashLoop:
-    return CrashLoop(safe_repr(key), streak.count, streak.error)
+    return CrashLoop(describe_key(key), streak.count, streak.error)

@@ -6,6 +6,7 @@ from typing import Any, Final, Literal, get_args, get_origin
 from uuid import UUID
 
 from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._conversion.api import ConversionError, converter_for
 from barnacle_trio._conversion.hints import is_subclass, name_of, unwrap
 from barnacle_trio.etf import Atom, EncodeError
@@ -14,6 +15,11 @@ from barnacle_trio.etf._encode import canonical
 SHARD_COUNT: Final = 1024
 MAX_KEY_BYTES: Final = 1024  # of a key's encoding
 _MAX_NESTING: Final = 8  # levels of tuples; an alias can contain itself
+
+# A longer key may be a secret, such as a session token, so only its start is shown.
+MAX_SHOWN_KEY_CHARS: Final = 15
+_MAX_START_CHARS: Final = 12
+_DIGEST_CHARS: Final = 6
 
 # Two values of one of these types are equal exactly if their terms are identical. That is not so
 # for 0.0 and -0.0, for times in two zones, or for a record that gains a field in a deployment.
@@ -59,6 +65,26 @@ class KeyType:
 
     def shard_of(self, key: Any) -> int:
         return self.locate(key)[0]
+
+
+def describe_key(key: object) -> str:
+    """Return the text that stands for a key in logs, errors and the status.
+
+    A long key shows at most its first quarter, and the start of its SHA-256 in hexadecimal. With
+    that, an operator can tell keys apart, and check a candidate with ``sha256sum``.
+    """
+    if isinstance(key, tuple):
+        return f"({', '.join(map(describe_key, key))})"
+    if isinstance(key, Enum):
+        return f"{type(key).__name__}.{key.name}"
+
+    text = key if isinstance(key, str | bytes) else str(key.name if type(key) is Atom else key)
+    if len(text) <= MAX_SHOWN_KEY_CHARS:
+        return safe_repr(key)
+
+    start = text[: min(len(text) // 4, _MAX_START_CHARS)]
+    digest = sha256(text if isinstance(text, bytes) else text.encode(errors="replace"))
+    return f"{safe_repr(start)}...#{digest.hexdigest()[:_DIGEST_CHARS]}"
 
 
 def _encode(term: Any) -> bytes:

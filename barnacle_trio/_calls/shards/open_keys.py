@@ -1,5 +1,6 @@
 """`OpenKeys`, the mapping that `Shards.implement` returns."""
 
+from collections import Counter
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import contextmanager
 from inspect import isasyncgenfunction, isgeneratorfunction
@@ -12,12 +13,33 @@ from barnacle_trio._base.callables import (
     redacted_repr,
 )
 from barnacle_trio._base.errors import ConfigurationError
-from barnacle_trio._base.formatting import safe_repr
-from .keys import KeyType
+from .keys import KeyType, describe_key
 from .listing import Listing
 from .tickets import current_owners, current_pin
 
-_UNSERVED: dict[Any, Any] = {}  # the entries on a node that does not serve the mapping
+
+class Entries:
+    """The open keys of one node. Any thread may read the attributes.
+
+    Attributes:
+      by_key: the shard and the state of each key.
+      counts: the number of keys in each shard.
+    """
+
+    def __init__(self) -> None:
+        self.by_key: dict[Any, tuple[int, Any]] = {}
+        self.counts = Counter[int]()
+
+    def add(self, key: Any, shard: int, state: Any) -> None:
+        self.by_key[key] = (shard, state)
+        self.counts[shard] += 1
+
+    def remove(self, key: Any) -> None:
+        shard, _state = self.by_key.pop(key)
+        self.counts[shard] -= 1
+
+
+_UNSERVED = Entries()  # of a node that does not serve the mapping
 
 
 class Declaration(Protocol):
@@ -51,8 +73,7 @@ class OpenKeys[Key, State](Mapping[Key, State]):
         self.shards: Any = shards
         self._open_key = open_key
         self._listing = Listing(shards._keys, () if keys is None else keys)
-        # For each `ShardOwner` that serves this, the shard and the state of each open key.
-        self._served: dict[object, dict[Key, tuple[int, State]]] = {}
+        self._served: dict[object, Entries] = {}  # for each `ShardOwner` that serves this
 
     def __repr__(self) -> str:
         return f"<OpenKeys of {self.shards!r}>"
@@ -61,17 +82,20 @@ class OpenKeys[Key, State](Mapping[Key, State]):
         entries, pinned = self._current()
         if entries is _UNSERVED:
             raise KeyError(
-                f"{safe_repr(key)} is not open, because this node does not serve {self!r}: pass "
+                f"{describe_key(key)} is not open, because this node does not serve {self!r}: pass "
                 "the result of implement() to serve(), together with the functions"
             )
-        shard, state = entries[key]
+        state: State
+        shard, state = entries.by_key[key]
         if pinned is not None and shard not in pinned:
             raise KeyError(key)
         return state
 
     def __len__(self) -> int:
         entries, pinned = self._current()
-        return len(entries if pinned is None else self._snapshot())
+        if pinned is None:
+            return len(entries.by_key)
+        return sum(entries.counts[shard] for shard in pinned)
 
     def __iter__(self) -> Iterator[Key]:
         return iter(self._snapshot())
@@ -92,11 +116,11 @@ class OpenKeys[Key, State](Mapping[Key, State]):
         entries, pinned = self._current()
         return {
             key: state
-            for key, (shard, state) in entries.copy().items()  # The copy is atomic.
+            for key, (shard, state) in entries.by_key.copy().items()  # The copy is atomic.
             if pinned is None or shard in pinned
         }
 
-    def _current(self) -> tuple[dict[Key, tuple[int, State]], frozenset[int] | None]:
+    def _current(self) -> tuple[Entries, frozenset[int] | None]:
         """Return the entries of the current node, and the shards to show if that is not all."""
         pin = current_pin.get()
         if pin is not None and (entries := self._served.get(pin.owner)) is not None:
@@ -114,7 +138,7 @@ class OpenKeys[Key, State](Mapping[Key, State]):
         return (served[0] if served else _UNSERVED), None
 
     @contextmanager
-    def _served_by(self, owner: object, entries: dict[Key, tuple[int, State]]) -> Iterator[None]:
+    def _served_by(self, owner: object, entries: Entries) -> Iterator[None]:
         self._served[owner] = entries
         try:
             yield

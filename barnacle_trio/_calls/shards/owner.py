@@ -13,7 +13,6 @@ from typing import Any, Protocol
 
 import trio
 
-from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.peers import PeerTable
@@ -27,7 +26,7 @@ from barnacle_trio.etf import Atom
 from .blocks import BlockTable
 from .declaration import Shards
 from .failures import FailureTotals, describe_crash_loop
-from .keys import SHARD_COUNT
+from .keys import SHARD_COUNT, describe_key
 from .shard import Shard, Stage
 from .snapshot import MAX_LISTED_KEYS, Blocker, ShardsSnapshot
 from .tickets import Pin, Ticket
@@ -39,6 +38,7 @@ LOCK_TAG = Atom("barnacle_shard")
 EXITS_PER_PASS = 1000  # of the event loop, in a hand-over
 # Seconds between two calls that try another worker, while this node waits for their shard in vain.
 DETOUR_INTERVAL = 2.0
+SLOW_ENTRY_SECONDS = 1.0  # The status names a key that has been opening for this long.
 
 
 class Host(Protocol):
@@ -201,7 +201,7 @@ class ShardOwner:
             return None
         if shard.is_held:
             keys = shard.blocking_keys()
-            blocker = f", and waits for the key {safe_repr(keys[0])}" if keys else ""
+            blocker = f", and waits for the key {describe_key(keys[0])}" if keys else ""
             return f"{local} is handing it over{blocker}"
         if (stop := self._host.cluster.quorum.stop) is not None:
             return f"{local} is stopped: {stop.reason}"
@@ -341,7 +341,7 @@ class ShardOwner:
         self._log.warning(
             "%s cancels the code of the key %s, which has held up a hand-over of %r for too long",
             self._host.name,
-            safe_repr(key),
+            describe_key(key),
             self.shards.name,
         )
 
@@ -354,23 +354,30 @@ class ShardOwner:
             shard for shard in self.by_index if shard.stage in (Stage.FINISHING, Stage.CLOSING)
         ]
         blockers = (
-            Blocker(safe_repr(key), shard.changed_at)
+            Blocker(describe_key(key), shard.changed_at)
             for shard in sorted(releasing, key=attrgetter("changed_at"))
             for key in shard.blocking_keys()
         )
         loops = [loop for table in self.tables for loop in table.failures.crash_loops()]
         oldest_loops = nsmallest(MAX_LISTED_KEYS, loops, key=lambda loop: loop[1].started_at)
+        openings = {} if self.call_table is None else self.call_table.openings
+        slow_entries = (
+            Blocker(describe_key(block.key), since)
+            for block, since in islice(openings.items(), MAX_LISTED_KEYS)
+            if trio.current_time() >= since + SLOW_ENTRY_SECONDS
+        )
         shares = Counter(self.view.placement)
         return ShardsSnapshot(
             name=self.shards.name,
             workers={worker: shares[worker] for worker in self.view.workers},
             wanted=sum(shard.is_wanted for shard in self.by_index),
             owned=self._held,
-            open_keys=sum(len(table.entries) for table in self.tables),
+            open_keys=sum(len(table.entries.by_key) for table in self.tables),
             releasing=len(releasing),
             acquiring=len(acquiring),
             acquiring_since=min((shard.changed_at for shard in acquiring), default=None),
             blockers=list(islice(blockers, MAX_LISTED_KEYS)),
+            opening=list(slow_entries),
             failed_exits=self.totals.failed_exits,
             last_failed_exit=self.totals.last_failed_exit,
             crashing=[describe_crash_loop(*loop) for loop in oldest_loops],

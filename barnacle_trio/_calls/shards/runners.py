@@ -13,6 +13,7 @@ import trio
 
 from barnacle_trio._base.callables import function_name, is_async, redacted_repr
 from barnacle_trio._base.workarounds.mock_clock import follow_real_time
+from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.executors import Executors
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.failure_log import report_cleanup_failure
@@ -31,9 +32,11 @@ class Place(NamedTuple):
     loop: asyncio.AbstractEventLoop | None
     around: Around = nullcontext
 
-    def runner_for(self, step: Callable[..., Any], name: str) -> Callable[..., Awaitable[Any]]:
-        """Return an async function that calls ``step``, and returns its result or a `Failure`."""
-        return self.executors.create(_named(step, name), loop=self.loop).run
+    def executor_for(self, step: Callable[..., Any], name: str) -> Executor:
+        """Return an executor for a helper. Its messages name the user's function instead."""
+        executor = self.executors.create(step, loop=self.loop)
+        executor.name = name
+        return executor
 
 
 class BlockCancelled(BaseException):
@@ -56,8 +59,11 @@ class Life(Protocol):
 class Runner(Protocol):
     name: str  # of the user's function
 
-    async def run(self, life: Life) -> Failure | None:
-        """Run the user's code for a key until it has ended, also if cancelled."""
+    def run(self, life: Life) -> Awaitable[Failure | None]:
+        """Run the user's code for a key until it has ended, also if cancelled.
+
+        The code may leave a nursery open in the calling task; see `Executor.run_inline`.
+        """
 
 
 class BlockRunner:
@@ -68,29 +74,35 @@ class BlockRunner:
         self._open_key = open_key
         self._around = place.around
         self._is_known_async = _returns_async_manager(open_key)
-        self._new_event: Callable[[], Any] = trio.Event
+        self._new_event: Callable[[], Any] = _ExitRequest
         if place.loop is not None:
             import asyncio
 
             self._new_event = asyncio.Event
 
-        self._run_async = place.runner_for(self._hold_async, self.name)
-        self._enter_in_thread = place.runner_for(_PlainBlock.enter, self.name)
-        self._exit_in_thread = place.runner_for(_PlainBlock.exit, self.name)
+        self._holder = place.executor_for(self._hold_async, self.name)
+        self._enter_in_thread = place.executor_for(_PlainBlock.enter, self.name).run
+        self._exit_in_thread = place.executor_for(_PlainBlock.exit, self.name).run
 
-    async def run(self, life: Life) -> Failure | None:
-        create_manager = partial(self._open_key, life.key)
+    def run(self, life: Life) -> Awaitable[Failure | None]:
+        # This is not async, because each frame costs memory for as long as the key is open.
         if self._is_known_async:
-            return _as_failure(await self._run_async(life, create_manager))
+            return self._holder.run_inline((life, self._open_key))
+        return self._hold_plain(life)
 
-        block = _PlainBlock(self.name, create_manager, self._around)
+    async def _hold_async(self, life: Life, open_key: Callable[[Any], Any]) -> None:
+        async with open_key(life.key) as state:
+            await _stay_open(life, state, self._new_event())
+
+    async def _hold_plain(self, life: Life) -> Failure | None:
+        block = _PlainBlock(self.name, partial(self._open_key, life.key), self._around)
         try:
             if failure := _as_failure(await self._enter_in_thread(block)):
                 return failure
             if not block.is_entered:  # A lambda, for example, has returned an async manager.
-                return _as_failure(await self._run_async(life, lambda: block.manager))
+                return _as_failure(await self._holder.run_inline((life, block.get_manager)))
 
-            await _stay_open(life, block.state, trio.Event())
+            await _stay_open(life, block.state, _ExitRequest())
             await trio.lowlevel.checkpoint_if_cancelled()
             return _as_failure(await self._exit_in_thread(block, None))
         finally:
@@ -100,17 +112,42 @@ class BlockRunner:
                 if failure := _as_failure(result):
                     report_cleanup_failure(self.name, failure)
 
-    async def _hold_async(self, life: Life, create_manager: Callable[[], Any]) -> None:
-        async with create_manager() as state:
-            await _stay_open(life, state, self._new_event())
 
-
-async def _stay_open(life: Life, state: Any, exit_requested: Any) -> None:
+async def _stay_open(life: Life, state: Any, exit_request: Any) -> None:
     try:
-        life.opened(state, exit_requested.set)
-        await exit_requested.wait()
+        life.opened(state, exit_request.set)
+        await exit_request.wait()
     finally:
         life.ending()
+
+
+class _ExitRequest:
+    """A `trio.Event` for one task and one wait. It has no set of tasks, and needs no closure."""
+
+    __slots__ = ("_is_set", "_task")
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._task: trio.lowlevel.Task | None = None
+
+    @trio.lowlevel.enable_ki_protection
+    def set(self) -> None:
+        self._is_set = True
+        task, self._task = self._task, None
+        if task is not None:
+            trio.lowlevel.reschedule(task)
+
+    @trio.lowlevel.enable_ki_protection
+    async def wait(self) -> None:
+        if self._is_set:
+            await trio.lowlevel.checkpoint()
+        else:
+            self._task = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+
+    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self._task = None
+        return trio.lowlevel.Abort.SUCCEEDED
 
 
 class _PlainBlock:
@@ -124,6 +161,9 @@ class _PlainBlock:
         self._create_manager = create_manager
         self._around = around
         self._context = copy_context()  # The exit may reset a variable that the entry has set.
+
+    def get_manager(self, _key: object) -> Any:
+        return self.manager
 
     def enter(self) -> None:
         self._context.run(self._enter)
@@ -156,11 +196,11 @@ class TaskRunner:
 
     def __init__(self, task: Callable[[Any], Any], place: Place) -> None:
         self.name = function_name(task)
-        self._run_task = _in_own_thread_unless_async(task, self.name, place)
+        self._executor = _in_own_thread_unless_async(task, self.name, place)
 
     async def run(self, life: Life) -> Failure | None:
         life.opened(None, partial(life.scope.cancel, "the key is no longer run on this node"))
-        return _as_failure(await self._run_task(life.key))
+        return _as_failure(await self._executor.run_inline((life.key,)))
 
 
 class KeysRunner:
@@ -172,14 +212,14 @@ class KeysRunner:
         self._around = place.around
         self._is_in_thread = False
         list_keys = function if is_async(function) else self._list_in_thread
-        self._call = _in_own_thread_unless_async(list_keys, self.name, place, may_abandon=True)
+        self._executor = _in_own_thread_unless_async(list_keys, self.name, place, may_abandon=True)
 
     async def run(self) -> list[Any] | Failure:
         await trio.lowlevel.checkpoint()
         if self._is_in_thread:  # An abandoned call hangs, and more threads would pile up.
             return Failure.capture(TimeoutError("its previous call has not returned yet"))
 
-        result = await self._call()
+        result = await self._executor.run()
         try:
             return _as_failure(result) or collect(result)
         except Exception as error:
@@ -198,15 +238,15 @@ class KeysRunner:
 
 def _in_own_thread_unless_async(
     function: Callable[..., Any], name: str, place: Place, *, may_abandon: bool = False
-) -> Callable[..., Awaitable[Any]]:
-    """Return an async function that calls ``function``, and returns its result or a `Failure`.
+) -> Executor:
+    """Return the executor for a task, or for the function that lists keys.
 
     The function may run for ever, so it must not take one of the threads that serve calls.
     """
     if is_async(function):
-        return place.executors.create(function, loop=place.loop).run
+        return place.executors.create(function, loop=place.loop)
 
-    finish = place.runner_for(_await, name)
+    finish = place.executor_for(_await, name).run
 
     async def call_in_thread(*args: Any) -> Any:
         has_ended = trio.Event()
@@ -223,25 +263,11 @@ def _in_own_thread_unless_async(
         # A lambda, for example, may have returned a coroutine.
         return await finish(result) if inspect.isawaitable(result) else result
 
-    return place.executors.create(_named(call_in_thread, name)).run
+    return Place(place.executors, loop=None).executor_for(call_in_thread, name)
 
 
 async def _await(awaitable: Awaitable[Any]) -> Any:
     return await awaitable
-
-
-def _named(function: Callable[..., Any], name: str) -> Callable[..., Any]:
-    """Return a wrapper for a helper, so that an executor's messages name the user's function."""
-
-    async def call_async(*args: Any) -> Any:
-        return await function(*args)
-
-    def call(*args: Any) -> Any:
-        return function(*args)
-
-    wrapper = call_async if is_async(function) else call
-    wrapper.__qualname__ = name
-    return wrapper
 
 
 def _as_failure(result: object) -> Failure | None:

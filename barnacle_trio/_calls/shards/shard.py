@@ -70,6 +70,7 @@ class Shard:
         self._running: dict[Ticket, None] = {}
         self._admits_all_nested = False
         self._nursery: trio.Nursery
+        self._has_leaky_task = False
         self._abort_scope: trio.CancelScope | None = None
         self._sleeper: trio.CancelScope | None = None
         self._parked = trio.lowlevel.ParkingLot()  # Has the shard's task while that waits.
@@ -191,6 +192,11 @@ class Shard:
     def start_task(self, function: Callable[..., Any], *args: Any, name: str) -> None:
         self._nursery.start_soon(function, *args, name=name)
 
+    async def outlast_shard(self) -> None:
+        """Keep a task in which a nursery has leaked until its end can cancel no block."""
+        self._has_leaky_task = True
+        await trio.sleep_forever()
+
     def block_opened(self, block: Block) -> None:
         if block.table.serves_calls:
             self._advance_key(block.key)
@@ -277,7 +283,13 @@ class Shard:
                         self._cancel_everything("this node is giving up the shard")
                         with trio.CancelScope(shield=True):
                             await self._wait(self._has_ended)
+                        if self._has_leaky_task:
+                            self._nursery.cancel_scope.cancel()
+            except* RuntimeError:  # Trio raises it as such a task ends.
+                if not self._has_leaky_task:
+                    raise
             finally:
+                self._has_leaky_task = False
                 self.stage = Stage.ABSENT
                 self.changed_at = trio.current_time()
                 for table in self._worker.tables:

@@ -6,7 +6,7 @@ MAX_LISTED_KEYS = 5
 
 
 class Blocker(NamedTuple):
-    """A key whose call, exit or task holds up a hand-over that began at ``since``."""
+    """A key whose code has held up a hand-over, or the key's own calls, since this time."""
 
     key: str
     since: float
@@ -36,6 +36,7 @@ class ShardsSnapshot(NamedTuple):
     acquiring: int  # shards that it wants, but does not own yet
     acquiring_since: float | None  # of the oldest among them
     blockers: list[Blocker]  # the oldest `MAX_LISTED_KEYS`
+    opening: list[Blocker]  # the oldest `MAX_LISTED_KEYS` entries, if they are slow
     failed_exits: int
     last_failed_exit: FailedExit | None
     crashing: list[CrashLoop]  # at most `MAX_LISTED_KEYS`

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -18,7 +19,7 @@ current_owners: ContextVar[Mapping[str, object] | None] = ContextVar("shard owne
 current_pin: ContextVar[Pin | None] = ContextVar("pin", default=None)
 
 
-class Ticket:
+class Ticket(ABC):
     """One call's or stream's request to run for a key. A server subclasses it.
 
     `ShardOwner.admit` leads to exactly one call of `on_admit`, `on_redirect` or `on_failure`,
@@ -41,21 +42,21 @@ class Ticket:
         self.shard = 0
         self.is_cancelled = False
 
+    @abstractmethod
     def on_admit(self) -> None:
         """Start the call, and pass this ticket to `ShardOwner.release` when its code has ended."""
-        raise NotImplementedError
 
+    @abstractmethod
     def on_redirect(self, node: NodeName | None) -> None:
         """Send the call to the node with this name. None means that no worker is in service."""
-        raise NotImplementedError
 
+    @abstractmethod
     def on_failure(self, failure: Failure) -> None:
         """Fail the call without running it. The failure is logged, and other calls share it."""
-        raise NotImplementedError
 
+    @abstractmethod
     def on_cancel(self, reason: Atom) -> None:
         """Cancel the admitted call, and tell its caller why. The shard waits for its release."""
-        raise NotImplementedError
 
 
 class Pin:

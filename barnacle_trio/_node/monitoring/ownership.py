@@ -73,6 +73,9 @@ def shards_info(snapshot: ShardsSnapshot, now: float, *, is_cordoned: bool) -> S
             BlockingKey(_key_text(blocker.key), now - blocker.since)
             for blocker in snapshot.blockers
         ),
+        opening=tuple(
+            BlockingKey(_key_text(entry.key), now - entry.since) for entry in snapshot.opening
+        ),
         crashes=snapshot.crashes,
         crashing=tuple(
             CrashingKey(_key_text(loop.key), loop.failures, loop.error)

@@ -48,6 +48,18 @@ async def watch(key: str) -> AsyncIterator[str]:
     await trio.sleep_forever()
 
 
+class PlainTicket(Ticket):
+    """A ticket that expects to be admitted."""
+
+    def on_admit(self):
+        pass
+
+    def on_redirect(self, outcome):
+        pytest.fail(f"the ticket got {outcome}")
+
+    on_failure = on_cancel = on_redirect
+
+
 async def test_concurrent_calls_for_one_key_lose_no_update(autojump_clock):
     counters = TENANTS.implement(lambda _key: nullcontext([0]))
 
@@ -88,7 +100,7 @@ async def test_concurrency_limits_the_calls_of_each_key(autojump_clock):
 async def test_long_queue_of_calls_that_end_immediately_needs_no_recursion(autojump_clock):
     order = []
 
-    class Immediate(Ticket):
+    class Immediate(PlainTicket):
         def on_admit(self):
             order.append(self)
             if len(order) > 1:
@@ -299,10 +311,6 @@ async def test_blocks_share_no_context_with_calls(autojump_clock):
         request_id.set("block")
         yield
 
-    class Call(Ticket):
-        def on_admit(self):
-            pass
-
     async def read(key):
         seen[f"call {key}"] = request_id.get()
         return 0
@@ -314,7 +322,7 @@ async def test_blocks_share_no_context_with_calls(autojump_clock):
         await a.run(hit, "one")
 
         owner = a._runtime.shard_owners[TENANTS.name]
-        owner.admit(call := Call("two"))
+        owner.admit(call := PlainTicket("two"))
         await trio.sleep(1)
         owner.release(call)
     assert seen == {"block one": "server", "call one": "server", "block two": "server"}
