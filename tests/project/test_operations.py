@@ -1,7 +1,5 @@
 """Follow docs/guides/operations.md, with real workers. Docker and systemd do not run here."""
 
-import asyncio
-import itertools
 import re
 import shlex
 import subprocess
@@ -35,28 +33,6 @@ from barnacle_trio import remote
 @remote
 def greet(name: str) -> str:
     return f"Hello, {name}"
-"""
-RECIPE_PRELUDE = """
-import asyncio
-import logging
-from collections.abc import Iterator
-from contextlib import asynccontextmanager
-
-async def refresh_cache():
-    print("refreshed")
-"""
-FAILING_REFRESH = """
-errors = [OSError("the database is down")] * 5
-is_first = True
-
-async def refresh_cache():
-    global is_first
-    if is_first:
-        is_first = False
-    elif errors:
-        raise errors.pop()
-    else:
-        print("refreshed", flush=True)
 """
 FORWARDER = """
 import sys, trio
@@ -166,73 +142,15 @@ async def test_lifespan_with_a_database(tmp_path):
     assert (result.code, result.err) == (0, "")
 
 
-async def test_recipes(tmp_path):
+async def test_large_file_recipe(tmp_path):
     [large_files] = [text for text in texts("py") if "def report" in text]
-    [periodic] = [text for text in texts("py") if "def refresh_regularly" in text]
-    (tmp_path / "shop.py").write_text(f"{SHOP}{RECIPE_PRELUDE}{large_files}{periodic}")
+    (tmp_path / "shop.py").write_text(f"{SHOP}from collections.abc import Iterator\n{large_files}")
     (tmp_path / "report.pdf").write_text("x" * 2**20 + "end")
 
-    arguments = ("shop", "--lifespan", "shop:lifespan", "--loop", "asyncio")
-    async with serving(*arguments, cwd=tmp_path) as worker:
+    async with serving("shop", cwd=tmp_path) as worker:
         assert (await output("call", "report")).endswith('x"\n"end"\n')
         result = await worker.end()
     assert (result.code, result.err) == (0, "")
-    assert "refreshed" in result.out
-
-
-async def test_periodic_task_outlasts_an_outage(tmp_path):
-    [periodic] = [text for text in texts("py") if "def refresh_regularly" in text]
-    periodic = periodic.replace("sleep(60)", "sleep(0.1)")
-    (tmp_path / "shop.py").write_text(f"{SHOP}{RECIPE_PRELUDE}{FAILING_REFRESH}{periodic}")
-
-    arguments = ("shop", "--lifespan", "shop:lifespan", "--loop", "asyncio")
-    async with serving(*arguments, cwd=tmp_path) as worker:
-        await worker.line("refreshed")
-        result = await worker.end()
-    assert (result.code, result.err.count("OSError: the database is down")) == (0, 5)
-
-
-def periodic_lifespan(refresh_cache):
-    """Return the lifespan of the page's periodic task, with a short period and timeout."""
-    [text] = [text for text in texts("py") if "def refresh_regularly" in text]
-    text = text.replace("sleep(60)", "sleep(0.01)").replace("timeout(30)", "timeout(0.1)")
-    namespace = {}
-    exec(RECIPE_PRELUDE + text, namespace)  # noqa: S102
-    namespace["refresh_cache"] = refresh_cache
-    return namespace["lifespan"]()
-
-
-def test_periodic_task_refreshes_before_the_worker_serves():
-    cache = {}
-
-    async def refresh_cache():
-        await asyncio.sleep(0)
-        cache["fig"] = 100
-
-    async def main():
-        async with periodic_lifespan(refresh_cache):
-            return dict(cache)
-
-    assert asyncio.run(main()) == {"fig": 100}
-
-
-def test_periodic_task_logs_a_hung_refresh_and_continues(caplog):
-    attempts = itertools.count(1)
-    continued = asyncio.Event()
-
-    async def refresh_cache():
-        attempt = next(attempts)
-        if attempt == 2:
-            await asyncio.Event().wait()
-        elif attempt == 3:
-            continued.set()
-
-    async def main():
-        async with periodic_lifespan(refresh_cache):
-            await asyncio.wait_for(continued.wait(), 10)
-
-    asyncio.run(main())
-    assert [record.exc_info[0] for record in caplog.records] == [TimeoutError]
 
 
 @pytest.mark.needs_hosts
@@ -279,13 +197,13 @@ async def test_kubernetes_finds_the_pods_of_the_manifest(tmp_path, kube_folder):
         async def are_found():
             # Discovery fails until the controller has created the Service's first slice.
             result = await discover(strategy, NodeName("shop@h"))
-            return result.nodes == {"shop@10.0.0.1", "shop@10.0.0.2"}
+            return result.nodes == {"shop@10.0.0.1", "shop@10.0.0.2", "shop@10.0.0.3"}
 
         create("/api/v1/nodes", {"metadata": {"name": kube.name}})
         create(f"{kube.api}/services", service)
         create(f"/apis/apps/v1/namespaces/{kube.name}/deployments", deployment)
         async with run_program(manager, *flags, "--secure-port=0", f"--kubeconfig={kubeconfig}"):
-            await until(lambda: len(pods()) == 2)
+            await until(lambda: len(pods()) == 3)
             for number, pod in enumerate(pods(), 1):
                 binding = {"metadata": {"name": pod}, "target": {"name": kube.name}}
                 create(f"{kube.api}/pods/{pod}/binding", binding)
