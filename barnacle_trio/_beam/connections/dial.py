@@ -257,6 +257,11 @@ class Dialler:
         dial = self._dials.get(name)
         return dial is not None and dial.handshake_done is not None
 
+    def is_accepted(self, name: NodeName) -> bool:
+        """Return whether the peer's host has accepted a dial that still waits for an answer."""
+        dial = self._dials.get(name)
+        return dial is not None and dial.progress.is_accepted
+
     def explain_wait(self, name: NodeName) -> PeerUnreachable | None:
         """Return an error that says what the attempt in progress waits for, if there is one."""
         dial = self._dials.get(name)
@@ -511,6 +516,7 @@ def _handshake_step(port: int | None) -> DialStep:
         f"waiting for the handshake{place}",
         "the connection was accepted, so check whether the node is frozen or overloaded, "
         "or whether another program has its port",
+        is_accepted=True,
     )
 
 
