@@ -32,6 +32,11 @@ def pids(text):
     return {int(found) for found in re.findall(r"pid (\d+)", text)}
 
 
+def keys_by_node(table):
+    rows = re.findall(r"^  [|│] (\w+) .*[|│](.*)[|│]$", table, re.MULTILINE)
+    return {name: keys.split() for name, keys in rows}
+
+
 async def check_demo(*options, terminal=False):
     """Run the demo, and check that it prints all steps in order, with timings."""
     async with running("demo", *options, terminal=terminal) as demo:
@@ -44,12 +49,19 @@ async def check_demo(*options, terminal=False):
         assert result.out.replace("\n", "").isprintable()
         assert result.out.isascii() == ("--plain" in options)
         assert len(pids(result.out)) == 4
+        tables = [keys_by_node(step) for step in result.out.split("connected to")[1:]]
+        started, killed, restarted, frozen, thawed = tables
+        assert started == restarted == thawed
+        assert killed == frozen
+        assert killed["acorn"] == ["-"]
+        assert sorted(killed["goose"] + killed["rock"]) == sorted(_demo.KEYS)
     plain = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", result.out)
     text = "\n".join(line.rstrip() for line in plain.splitlines())
     offsets = [text.index(f"\n{title}") for title in TITLES]
     assert offsets == sorted(offsets)
     assert len(re.findall(r"healed (?:after )?\d+(?:\.\d)? m?s", text)) == 2
     assert re.search(r"goose and rock report it as silent after \d\.\d s", text)
+    assert text.count("they have taken over its keys after") == 2
     assert text.count("all connected") == 1
     assert "Traceback" not in text
     await until_gone(*pids(text))
@@ -57,8 +69,8 @@ async def check_demo(*options, terminal=False):
 
 @pytest.mark.slow
 async def test_demo_completes(monkeypatch):
-    monkeypatch.setenv("BARNACLE_TLS_CERT", "missing.pem")  # The demo ignores it.
     """The three demos run concurrently, which also shows that they do not interfere."""
+    monkeypatch.setenv("BARNACLE_TLS_CERT", "missing.pem")  # The demo ignores it.
     async with trio.open_nursery() as nursery:
         nursery.start_soon(check_demo)
         nursery.start_soon(check_demo, "--plain")
@@ -77,7 +89,7 @@ async def test_demo_completes(monkeypatch):
 )
 async def test_interrupt_leaves_no_process(number, code, when):
     async with running("demo", "--plain") as demo:
-        await demo.line(when)
+        await demo.line(when, seconds=_demo.DEMO_TIMEOUT)
         children = pids(demo.out)
         if number is None:
             await demo.process.stdout.aclose()

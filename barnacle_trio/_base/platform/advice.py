@@ -26,14 +26,6 @@ else:
 _FIRST_WINSOCK_ERROR = 10000
 
 
-def with_variable(name: str, value: object, command: str) -> str:
-    """Return a shell command that runs ``command`` with an environment variable."""
-    if sys.platform == "win32":
-        return f"$env:{name}={value}; {command}"  # PowerShell
-    else:
-        return f"{name}={value} {command}"
-
-
 def describe_errno(number: int) -> str:
     """Like `os.strerror`, which does not know the socket errors of Windows."""
     if sys.platform == "win32" and number >= _FIRST_WINSOCK_ERROR:
