@@ -124,6 +124,17 @@ async def test_readme_supervised_service_and_control(readme):
             await service.line("connected: ann@127.0.0.1")
 
 
+@pytest.mark.slow
+async def test_readme_feeds_move(readme):
+    async with readme.python("feeds.py", "ann") as ann:
+        await ann.wait(lambda: len(set(ann.lines)) == 3)
+        async with readme.python("feeds.py", "bob") as bob:
+            await bob.line("polling")
+            assert 0 < len(set(bob.lines)) < 3
+            await ann.kill()
+            await bob.wait(lambda: set(bob.lines) == set(ann.lines))
+
+
 async def test_readme_call_from_python(readme):
     async with readme.serve("pricing", "pricing"):
         await readme.check_output(readme.python("checkout.py"), "checkout.py")
