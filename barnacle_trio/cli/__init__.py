@@ -12,7 +12,7 @@
 #                             `_lifespan.py` runs `_worker.py`, `_worker_log.py` prints its log, and
 #                             `_shutdown.py` limits the time to exit
 # cordon, uncordon            `_cordon.py`
-# demo                        `_demo.py`
+# demo                        `_demo.py`, whose processes run `_demo_node.py`
 # all commands                `_options.py`, `_console.py` (output and exit codes), `_completion.py`
 
 import logging
@@ -185,7 +185,7 @@ def completion(shell: Shell | None = None, /) -> None:
 
 @app.command
 async def demo(*, plain: Flag = False) -> None:
-    """Watch a three-node cluster lose a node and recover (takes about 15 seconds).
+    """Watch a three-node cluster lose a node and move its keys (takes about 20 seconds).
 
     The demo uses only loopback, runs its own port mapper and cleans up after itself. The exit
     code is 0 if the cluster healed each time.
