@@ -19,12 +19,15 @@ from traceback import StackSummary
 from types import CodeType, FrameType
 from typing import NamedTuple
 
+import trio
+
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.platform.processes import after_fork_in_child
 from barnacle_trio._base.platform.scheduling import seconds_waiting_for_cpu
 from barnacle_trio._base.platform.sockets import send_from_thread
 from barnacle_trio._base.real_clock import RealClock
 from barnacle_trio._base.stacks import FRAMEWORK_PACKAGES, describe_line, package_of, thread_frames
+from barnacle_trio._base.workarounds.mock_clock import has_mock_clock
 from barnacle_trio._beam.connections.peers import PeerTable
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -91,9 +94,14 @@ class _Pass:
 
 
 class LoopMonitor:
-    """Watches the event loop of one node, and sends ticks to ``peers`` while it is blocked."""
+    """Watches the event loop of one node, and sends ticks to ``peers`` while it is blocked.
+
+    A mock clock stands still while any task runs, and with it the timer that calls `record_pass`.
+    So with such a clock, a long pass is reported only if one function has held the loop.
+    """
 
     def __init__(self, node: NodeName, peers: PeerTable) -> None:
+        self._has_mock_clock = trio.lowlevel.in_trio_run() and has_mock_clock()
         self._node = node
         self._peers = peers
         self._thread = threading.get_ident()
@@ -114,7 +122,7 @@ class LoopMonitor:
         self._record_alive(self._pass.started)
 
         seconds = self._pass.started - previous.started
-        if previous.location is None and seconds < SUSPENDED_THRESHOLD:
+        if previous.location is None and (seconds < SUSPENDED_THRESHOLD or self._has_mock_clock):
             return None
         return LoopStall(seconds, previous.location)
 
@@ -164,7 +172,7 @@ class LoopMonitor:
                 self._node,
                 functions,
             )
-        elif current.location is None:
+        elif current.location is None and not self._has_mock_clock:
             current.location = _UNKNOWN_CAUSE
             logger.warning("[%s] the event loop is blocked by %s", self._node, _UNKNOWN_CAUSE)
 
