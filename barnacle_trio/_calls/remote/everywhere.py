@@ -17,10 +17,11 @@ from barnacle_trio._calls.jobs.job import Job, Overloaded
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._calls.jobs.slots import slot_released
 from barnacle_trio._calls.shards.covering import PIN, Cover
+from barnacle_trio._calls.shards.holders import holders_of
 from barnacle_trio.etf import Atom
 from .call import Call, CallJob
 from .caller import Caller
-from .census import workers_in
+from .census import with_cordoned, workers_in
 from .directory import group_of
 from .incomplete import IncompleteError
 from .search import Search
@@ -53,6 +54,7 @@ class CallToAll:
         self._definition = self._model.definition
         self._options = self._model.options
         self._check_function()
+        self._depth = len(holders_of(self._model.request).split())
         self._model.encode_request()
 
         self._calls: dict[NodeName, Call] = {}
@@ -164,7 +166,7 @@ class CallToAll:
 
     async def _call_owners(self, search: Search, shards: str) -> None:
         """Call the workers of a function with ``covers``, once their pins cover each shard once."""
-        cover = Cover(self._caller.host, self._definition.name, shards)
+        cover = Cover(self._caller.host, self._definition.name, shards, self._depth)
         try:
             with trio.move_on_at(self._start_deadline) as scope:
                 await self._pin_shards(search, cover)
@@ -182,13 +184,13 @@ class CallToAll:
             cover.release()
 
     async def _pin_shards(self, search: Search, cover: Cover) -> None:
+        group = group_of(self._definition)
         warn_at = trio.current_time() + DOUBT_TIMEOUT
         while True:
             self._caller.host.check_open()
             search.update()
-            # A cordoned worker has no shards to pin.
-            in_service = workers_in(self._caller.host, group_of(self._definition))
-            if await cover.try_to_pin(in_service):
+            in_service = workers_in(self._caller.host, group)
+            if await cover.try_to_pin(self._all_servers(group) if self._depth else in_service):
                 return
 
             if trio.current_time() >= warn_at:
@@ -200,6 +202,12 @@ class CallToAll:
                     )
                 else:
                     self._caller.directory.report_missing(self._definition, None)
+
+    def _all_servers(self, group: Atom) -> set[NodeName]:
+        """Include the workers that are out of service, which keep shards for running calls."""
+        scope = self._caller.host.groups.scope(SCOPE)
+        members = (pid for name in with_cordoned(group) for pid in scope.counts(name))
+        return {NodeName(pid.node.name) for pid in members}
 
     def _record_unreached(self, search: Search, timeout_error: Callable[[], Exception]) -> None:
         """Record an error for each node that was not called. Without any worker, raise instead."""

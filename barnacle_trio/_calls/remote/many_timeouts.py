@@ -34,6 +34,8 @@ class BlockTimeouts:
         self._started_at: OrderedDict[PendingJob, float] = OrderedDict()  # The earliest is first.
         self._last_progress = -math.inf  # When a call last went to a worker, or ended there.
         self._last_result_at = -math.inf  # When a worker last finished a call.
+        self._busy_keys: set[object] = set()  # The shapes of the calls that owners have refused.
+        self._shed_timer = trio.CancelScope()
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the tasks that enforce ``timeout`` and ``start_timeout``."""
@@ -56,6 +58,9 @@ class BlockTimeouts:
             self._last_result_at = now
         if job.attempt:
             self._last_progress = now
+        if job.attempt and job.shed_error is not None and result._error is job.shed_error:
+            self._busy_keys.add(job.shape)
+            self._shed_timer.cancel()
 
     def _restart_if_held_up(self, job: PendingJob, now: float) -> bool:
         """Restart a waiting call's timeout if other calls of the block have run since it began.
@@ -92,18 +97,33 @@ class BlockTimeouts:
         while True:
             now = trio.current_time()
             next_deadline = now + start_timeout
-            for job in self._jobs_without_worker():
-                deadline = max(job.queued_at, self._last_result_at) + start_timeout
-                if deadline > now:
-                    next_deadline = min(next_deadline, deadline)
+            for job, since in self._waits().items():
+                if since + start_timeout > now:
+                    next_deadline = min(next_deadline, since + start_timeout)
                 else:
                     error = self._directory.overloaded_error(self._definition, self._options)
                     self._caller.add_cause(error, self._definition, job.shape)
                     self._submitter.shed(job, error)
-            await trio.sleep_until(next_deadline)
+            with trio.move_on_at(next_deadline) as self._shed_timer:
+                await trio.sleep_forever()
+
+    def _waits(self) -> dict[PendingJob, float]:
+        """Return since when each call may have waited for something other than this block."""
+        waits = {
+            job: max(job.queued_at, self._last_result_at) for job in self._jobs_without_worker()
+        }
+        busy_keys, self._busy_keys = self._busy_keys, set()
+        if self._definition.shards is not None:
+            for job in self._started_at:
+                if job.shape in busy_keys:  # It has waited behind a call that was refused.
+                    waits[job] = job.queued_at
+                elif job.worker is not None and job.shed_error is None:
+                    # It is first in its line, so only another caller's call can have its key.
+                    waits.setdefault(job, job.sent_at)
+        return waits
 
     def _jobs_without_worker(self) -> list[PendingJob]:
-        """Return the calls that wait for something other than the calls of this block."""
+        """Return the calls for which no worker is free, or whose key has no owner."""
         # While a worker holds a call of the block, the others wait behind that call.
         if all(job.worker is None for job in self._started_at):
             return list(self._started_at)

@@ -158,6 +158,7 @@ class RemoteStream:
             except NotServedError as error:
                 raise self._last_loss or error from None  # A lost attempt may have run.
             except ProcessDown as error:
+                await attempt.add_cause(error)
                 if self._has_items or not (attempt.was_refused or self._retries_left):
                     raise
                 if not attempt.was_refused:

@@ -17,13 +17,16 @@ from barnacle_trio._beam.processes.signals import locate
 from barnacle_trio._calls.jobs.dispatcher import drain_ended
 from barnacle_trio._calls.jobs.job import Job
 from barnacle_trio._calls.jobs.slots import current_job
-from barnacle_trio._calls.streams.protocol import ERROR, GROUP_SCOPE, STARTED
+from barnacle_trio._calls.streams.protocol import CANCELLED, ERROR, GROUP_SCOPE, STARTED
 from barnacle_trio._calls.streams.reader import StreamReader, flow_options
 from barnacle_trio.etf import Atom, Pid
 from .call import Call, CallJob
 from .directory import NOPROC, group_of
 from .function import CallOptions
 from .protocol import READER
+
+# Seconds for which a stream that its worker has cancelled waits for its job, which says why.
+JOB_END_TIMEOUT = 1.0
 
 
 class StreamAttempt:
@@ -45,6 +48,8 @@ class StreamAttempt:
 
         self._job: CallJob | None = None
         self._error: Exception | None = None
+        self._job_error: Exception | None = None
+        self._job_ended = trio.Event()
         self._has_timed_out = False
         self._is_settled = trio.Event()  # Set when there is a reader or an error.
         self._until_settled = trio.CancelScope()
@@ -91,6 +96,15 @@ class StreamAttempt:
             raise self._error or trio.ClosedResourceError("the stream was closed")
         return self.reader
 
+    async def add_cause(self, error: ProcessDown) -> None:
+        """If the worker has cancelled a stream by key, make the reader's error say why."""
+        if error.reason is CANCELLED and self._definition.shards is not None:
+            # The reader has ended, so a cancellation must not lose its error.
+            with trio.move_on_after(JOB_END_TIMEOUT, shield=True):
+                await self._job_ended.wait()
+            if isinstance(cause := self._job_error, ProcessDown) and cause._message is not None:
+                error.reason, error._message, error.args = cause.reason, cause._message, cause.args
+
     def time_out(self) -> None:
         """Make the stream fail with a timeout, after the messages that have arrived so far."""
         if not self._has_timed_out:
@@ -111,7 +125,7 @@ class StreamAttempt:
             if self._job is not None and self.reader.has_output and not self._has_timed_out:
                 self._job.cancel_with_result(self.reader.failure)
         self._job_scope.cancel("the stream was closed")
-        self._error = None  # Once raised, it forms a cycle with this object.
+        self._error = self._job_error = None  # Once raised, it forms a cycle with this object.
         self._settle()
 
     def _settle(self) -> None:
@@ -128,6 +142,8 @@ class StreamAttempt:
         try:
             with self._job_scope:
                 result = await self._job.wait()
+                self._job_error = result._error
+                self._job_ended.set()
                 if self.reader is None:  # Otherwise, the server reports how the stream ends.
                     raise self._explain_unstarted(result)
                 self._settle()
@@ -140,6 +156,7 @@ class StreamAttempt:
                 self._error = error
         finally:
             self._job = None  # It holds the request.
+            self._job_ended.set()
             self._settle()
 
     def _is_start(self, message: Any) -> bool:

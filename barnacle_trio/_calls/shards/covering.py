@@ -21,7 +21,7 @@ from barnacle_trio._beam.protocol import control
 from barnacle_trio.etf import Atom
 from .keys import SHARD_COUNT
 
-# ``{pin, Ticket, Shards}`` is a call whose reply has one bit for each shard that is now pinned.
+# ``{pin, Ticket, Shards, Depth}`` is a call whose reply has one bit for each pinned shard.
 # The key ``pin`` of a function's request has the same ticket.
 PIN: Final = Atom("pin")
 RELEASE: Final = Atom("release")  # ``{release, Ticket}`` is a plain message.
@@ -49,17 +49,18 @@ def service_name(function: str) -> Atom:
 
 
 class Cover:
-    """The pins of one call. `release` must be called in the end.
+    """The pins of one call. `release` must be called in the end. `Pin` explains ``depth``.
 
     Attributes:
       ticket: identifies the pins of the last attempt.
       masks: the shards that each worker has pinned in that attempt, as the bits of an integer.
     """
 
-    def __init__(self, host: Host, function: str, shards: str) -> None:
+    def __init__(self, host: Host, function: str, shards: str, depth: int = 0) -> None:
         self._host = host
         self._service = service_name(function)
         self._shards = shards
+        self._depth = depth
         self._pid = host.processes.identifiers.make_pid()
         self._asked: set[NodeName] = set()
         self._reply_timeout = MIN_REPLY_TIMEOUT
@@ -105,7 +106,7 @@ class Cover:
 
     async def _pin(self, name: NodeName, masks: dict[NodeName, int]) -> None:
         self._asked.add(name)
-        request = (PIN, self.ticket, self._shards)
+        request = (PIN, self.ticket, self._shards, self._depth)
         with suppress(ProcessDown, ConnectError, trio.ClosedResourceError):
             reply = await self._host.messaging.call((self._service, name), request)
             if type(reply) is bytes and len(reply) == MASK_BYTES and any(reply):

@@ -36,6 +36,7 @@ logger = logging.getLogger("barnacle_trio.node")
 
 LOCK_TAG = Atom("barnacle_shard")
 EXITS_PER_PASS = 1000  # of the event loop, in a hand-over
+LOCKS_PER_PASS = 256  # So many are requested in one pass of the event loop.
 # Seconds between two calls that try another worker, while this node waits for their shard in vain.
 DETOUR_INTERVAL = 2.0
 SLOW_ENTRY_SECONDS = 1.0  # The status names a key that has been opening for this long.
@@ -167,7 +168,7 @@ class ShardOwner:
         chosen = self.view.chosen(shard.index)
         holder = self._other_holder(shard)
         # A holder that is giving the shard up may be waiting for the caller of a nested call.
-        if holder in self._host.peers and ticket.callers and not ticket.is_stream:
+        if holder in self._host.peers and ticket.callers:
             ticket.on_redirect(holder)
         elif chosen != self._host.name:
             ticket.on_redirect(holder if holder in self.view.workers else chosen)
@@ -212,11 +213,17 @@ class ShardOwner:
             return f"{holder} has not handed it over yet"
         return f"its last owner {holder} is missing, and may still be running"
 
-    def pin(self, on_broken: Callable[[], object] | None = None) -> Pin:
-        """Pin the shards that this node serves, wants, and has opened all listed keys of."""
-        table = self.call_table
-        settled = self.kept if table is None else table.select_settled(self.kept)
-        pin = Pin(self, frozenset(settled), self._unpin, on_broken)
+    def pin(self, depth: int, on_broken: Callable[[Atom], object]) -> Pin:
+        """Pin the shards that this node serves, wants, and has opened all listed keys of.
+
+        A nested pin also gets the shards whose hand-over may be waiting for its caller.
+        """
+        shards = self.kept
+        if depth and len(shards) < self._held:
+            shards = shards | {shard.index for shard in self.by_index if shard.may_wait_for(depth)}
+        if self.call_table is not None:
+            shards = self.call_table.select_settled(shards)
+        pin = Pin(self, frozenset(shards), depth, self._unpin, on_broken)
         self.pins[pin] = None
         return pin
 
@@ -282,9 +289,13 @@ class ShardOwner:
 
     def _update_shards(self) -> None:
         local = self._host.name
+        started = 0
         for shard, chosen in zip(self.by_index, self.view.placement, strict=True):
             shard.set_wanted(self._is_member and chosen == local)
-            if shard.is_wanted and not shard.has_task:
+            if shard.is_wanted and not shard.has_task and started == LOCKS_PER_PASS:
+                self._wake()
+            elif shard.is_wanted and not shard.has_task:
+                started += 1
                 shard.has_task = True
                 self._host.nursery.start_soon(shard.run, name=f"hold a shard of {self.shards.name}")
             if not shard.is_held:

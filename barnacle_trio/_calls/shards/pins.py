@@ -13,17 +13,22 @@ from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.protocol.control import GEN_CALL, reply_to
 from barnacle_trio._calls.jobs.queue_items import JobRequest, Lane, Turn
 from barnacle_trio._calls.jobs.scheduler import Scheduler
+from barnacle_trio._calls.jobs.sessions import SubmitterSession
 from barnacle_trio._calls.jobs.worker import JobWorker
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.running import RunningCall
-from barnacle_trio.etf import Pid, Reference
+from barnacle_trio.etf import Atom, Pid, Reference
 from .covering import MASK_BYTES, PIN, RELEASE, service_name
 from .holders import pass_on
 from .owner import ShardOwner
+from .protocol import KEY_FAILED, KEY_MOVED
 from .tickets import Pin
 
 MAX_PINS: Final = 1000  # Of one function. Further callers get no shards, and ask again.
+
+# The key that marks a request whose caller would have taken any worker.
+_FOR_ANY_WORKER: Final = Atom("for_any_worker")
 
 type Handler = Callable[[Any], Any]
 
@@ -90,10 +95,16 @@ class Pins:
     @contextmanager
     def _shown(self, request: Any) -> Iterator[None]:
         """Show only the pinned keys in the block, which may run in a thread."""
+        if type(request) is dict and _FOR_ANY_WORKER in request:
+            raise RuntimeError(
+                f"the function covers {self._owner.shards.name!r}, and one worker has only some of "
+                "these keys: use run_all(), or name a node, as with `barnacle call --node`"
+            )
+
         if (ticket := _ticket_of(request)) is None:  # The caller has chosen this node itself.
             yield
         elif (entry := self._entries.get(ticket)) is None:
-            raise self._broken_error()
+            raise self._broken_error(None)
         else:
             pass_on(request, b"pin")  # A hand-over waits for this call, so it admits nested ones.
             with entry.pin.shown():
@@ -122,21 +133,21 @@ class Pins:
     def _pin(self, peer: NodeName, request: Any) -> frozenset[int]:
         """Handle a request for a pin, and return the pinned shards."""
         match request:
-            case (tag, Reference() as ticket, bytes(shards)) if (
+            case (tag, Reference() as ticket, bytes(shards), int(depth)) if (
                 tag is PIN
                 and shards == self._owner.shards.name.encode()
                 and ticket not in self._entries
                 and ticket not in self._ended
                 and len(self._entries) < MAX_PINS
             ):
-                pin = self._owner.pin(on_broken=partial(self._on_broken, ticket))
+                pin = self._owner.pin(depth, partial(self._on_broken, ticket))
                 self._entries[ticket] = _Entry(pin, peer)
                 return pin.shards
         return frozenset()
 
-    def _on_broken(self, ticket: Reference) -> None:
+    def _on_broken(self, ticket: Reference, reason: Atom) -> None:
         if self._worker is not None:
-            self._worker.fail_calls(ticket, Failure.capture(self._broken_error()))
+            self._worker.fail_calls(ticket, Failure.capture(self._broken_error(reason)))
         self.end(ticket)
 
     def _on_peer_change(self, change: PeerChange) -> None:
@@ -145,10 +156,16 @@ class Pins:
                 if entry.peer == change.node:
                     self.end(ticket)
 
-    def _broken_error(self) -> RuntimeError:
+    def _broken_error(self, reason: Atom | None) -> RuntimeError:
+        name = self._owner.shards.name
+        if reason is KEY_FAILED:
+            event = f"the block of a key of {name!r} has failed (see the worker's log)"
+        elif reason is KEY_MOVED:
+            event = f"the worker had to give up keys of {name!r}"
+        else:  # The pin has ended before its call arrived.
+            event = f"keys of {name!r} have moved or failed"
         return RuntimeError(
-            f"the worker had to give up keys of {self._owner.shards.name!r} before the call had "
-            "finished: repeat the call if that is safe"
+            f"{event} before the call had finished: repeat the call if that is safe"
         )
 
 
@@ -177,6 +194,13 @@ class _CoveringWorker(JobWorker):
                     session.finish(request, *self._describe_failure(failure), failure)
                     self._cancel(request)
         self.wake()
+
+    def start_turn(self, turn: Turn) -> None:
+        for request in turn.requests:
+            is_for_any = type(request.owner) is SubmitterSession and not request.lane.is_pinned
+            if is_for_any and type(request.argument) is dict:
+                request.argument[_FOR_ANY_WORKER] = True
+        super().start_turn(turn)
 
     def job_ended(self, request: JobRequest, result: Any, call: RunningCall, now: float) -> None:
         super().job_ended(request, result, call, now)

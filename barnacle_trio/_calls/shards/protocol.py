@@ -9,6 +9,7 @@ from barnacle_trio.etf import Atom
 # Commands of a submitter.
 WORKERS = Atom("workers")
 WITHDRAW = Atom("withdraw")
+WITHDRAW_IF_BUSY = Atom("withdraw_if_busy")  # Only if the job waits for its key, not for a slot.
 
 # The status of a job that has not started, and must be sent again.
 MOVED = Atom("moved")

@@ -6,7 +6,7 @@ key's queue until the key is open and has a free turn.
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from enum import Enum, auto
 from typing import Any, Protocol
@@ -29,7 +29,7 @@ LOCK_RETRY_DELAY = 0.1  # Seconds until a lock that has failed is requested agai
 class Stage(Enum):
     ABSENT = auto()  # This node does not hold the lock.
     SERVING = auto()
-    FINISHING = auto()  # The running calls finish. Only nested calls are admitted.
+    FINISHING = auto()  # The running calls finish. Only nested work is admitted.
     CLOSING = auto()  # The keys close, or were cancelled. Nothing is admitted.
 
 
@@ -92,7 +92,7 @@ class Shard:
 
     def blocking_keys(self) -> list[Any]:
         """Return keys whose code a hand-over is waiting for."""
-        keys = [ticket.key for ticket in self._running]
+        keys = [ticket.key for ticket in self._running if _is_awaited(ticket)]
         if self.stage is Stage.CLOSING:
             keys += (block.key for block in self.blocks)
         return list(dict.fromkeys(keys))
@@ -126,16 +126,24 @@ class Shard:
                 self.admit(ticket)
 
     def _admits_nested(self, ticket: Ticket) -> bool:
-        """Return whether a hand-over lets a call in, because it may be waiting for its caller."""
-        if self.stage is not Stage.FINISHING or ticket.is_stream or not ticket.callers:
+        if self.stage is not Stage.FINISHING or not ticket.callers:
             return False
-        if self.is_pinned:
-            return True
+        return self.is_pinned or self.may_wait_for(len(ticket.callers))
+
+    def may_wait_for(self, depth: int) -> bool:
+        """Return whether a hand-over lets in nested work, because it may be waiting for its caller.
+
+        ``depth`` is the number of calls by key and pins that wait for that work.
+        """
+        if self.stage is not Stage.FINISHING or not depth:
+            return False
+
+        depths = [len(ticket.callers) for ticket in self._running if _is_awaited(ticket)]
+        depths += (pin.depth for pin in self._worker.pins if self.index in pin.shards)
         # A steady load of nested calls must not keep the shard busy. If each shard admits the calls
         # that are deeper than one of its own, shards cannot wait for each other in a circle. They
         # still can through the turn of a key, so the second half of the time admits all.
-        depth = math.inf if self._admits_all_nested else len(ticket.callers)
-        return any(len(running.callers) < depth for running in self._running)
+        return bool(depths) and (self._admits_all_nested or min(depths) < depth)
 
     def _advance(self, key: Any, queue: KeyQueue) -> None:
         """Admit the tickets of a key that may run now, and open the key if they need that."""
@@ -209,7 +217,7 @@ class Shard:
             # has already woken that task.
             reason = KEY_FAILED if self._parked and not block.is_closing else KEY_MOVED
             self._cancel(queue.running if queue else {}, reason)
-            self._break_pins()
+            self._break_pins(reason)
 
     def block_ended(self, block: Block, entry_failure: Failure | None) -> None:
         if block.table.serves_calls and (queue := self._queues.get(block.key)) is not None:
@@ -312,12 +320,13 @@ class Shard:
     async def _finish_calls(self) -> None:
         self._begin(Stage.FINISHING)
         self._admits_all_nested = False
-        streams = {ticket: None for ticket in self._running if ticket.is_stream}
+        # A running call may be reading a nested stream, so that lasts until the calls have ended.
+        streams = [ticket for ticket in self._running if ticket.is_stream and not ticket.callers]
         self._cancel(streams, KEY_MOVED)
         self.readmit_waiting()
 
         def is_done() -> bool:
-            return self.is_wanted or not (self._running or self.is_pinned)
+            return self.is_wanted or not (any(map(_is_awaited, self._running)) or self.is_pinned)
 
         if not await self._wait(is_done, lambda: (self.changed_at + self._calls_deadline()) / 2):
             self._admits_all_nested = True
@@ -372,16 +381,16 @@ class Shard:
         self._cancel(self._running, KEY_MOVED)
         self._break_pins()
 
-    def _cancel(self, tickets: dict[Ticket, None], reason: Atom) -> None:
+    def _cancel(self, tickets: Iterable[Ticket], reason: Atom) -> None:
         for ticket in tuple(tickets):
             if ticket in self._running and not ticket.is_cancelled:
                 ticket.is_cancelled = True
                 ticket.on_cancel(reason)
 
-    def _break_pins(self) -> None:
+    def _break_pins(self, reason: Atom = KEY_MOVED) -> None:
         for pin in tuple(self._worker.pins):
             if self.index in pin.shards:
-                pin.mark_broken()
+                pin.mark_broken(reason)
 
     def _has_ended(self) -> bool:
         return not (self._running or self.blocks or self.is_pinned)
@@ -397,3 +406,8 @@ class Shard:
                 await self._parked.park()
             self._sleeper = None
         return True
+
+
+def _is_awaited(ticket: Ticket) -> bool:
+    """Return whether a hand-over waits for a running ticket. It does not let a stream finish."""
+    return not ticket.is_stream or ticket.is_cancelled

@@ -13,7 +13,15 @@ from barnacle_trio._calls.jobs.protocol import Level
 from barnacle_trio._calls.jobs.submitter import Submitter
 from barnacle_trio.etf import DecodeError, Pid
 from .dispatcher import KeyedDispatcher
-from .protocol import MAX_NAMED_WORKERS, MOVED, WITHDRAW, WORKERS, Redirect, keyed_group
+from .protocol import (
+    MAX_NAMED_WORKERS,
+    MOVED,
+    WITHDRAW,
+    WITHDRAW_IF_BUSY,
+    WORKERS,
+    Redirect,
+    keyed_group,
+)
 from .routes import Routes
 
 logger = logging.getLogger("barnacle_trio.messages")
@@ -64,7 +72,9 @@ class KeyedSubmitter(Submitter):
     def shed(self, job: PendingJob, error: Exception) -> None:
         super().shed(job, error)
         if job.worker is not None and not job.losses:  # It may be waiting there for its key.
-            self._send(job.worker, (WITHDRAW, job.attempt))
+            # A lane is a block of `run_many`, whose own calls may be what occupies the slots.
+            tag = WITHDRAW if job.lane is None else WITHDRAW_IF_BUSY
+            self._send(job.worker, (tag, job.attempt))
 
     def send_jobs(self, worker: WorkerLink, grant: int | None, jobs: list[PendingJob]) -> None:
         view, until = self._told.get(worker.pid, (None, -math.inf))

@@ -29,7 +29,7 @@ class Ticket(ABC):
     Args:
       key: the key, as the function receives it.
       callers: a token of each call by key that waits for this one.
-      is_stream: whether to take no turn of the key, and to be cancelled as a hand-over starts.
+      is_stream: whether to take no turn of the key, and to hold up no hand-over.
     """
 
     __slots__ = ("callers", "is_cancelled", "is_stream", "key", "shard")
@@ -65,6 +65,7 @@ class Pin:
     Attributes:
       owner: the `ShardOwner` of the shards.
       shards: their numbers.
+      depth: the number of calls by key and pins that wait for this one.
       is_intact: false once a shard or an open key was lost. Any thread may read it.
     """
 
@@ -72,11 +73,13 @@ class Pin:
         self,
         owner: object,
         shards: frozenset[int],
+        depth: int,
         on_release: Callable[[Pin], None],
-        on_broken: Callable[[], object] | None,
+        on_broken: Callable[[Atom], object],
     ) -> None:
         self.owner = owner
         self.shards = shards
+        self.depth = depth
         self.is_intact = True
         self._on_release = on_release
         self._on_broken = on_broken
@@ -94,8 +97,7 @@ class Pin:
         finally:
             current_pin.reset(token)
 
-    def mark_broken(self) -> None:
+    def mark_broken(self, reason: Atom) -> None:
         if self.is_intact:
             self.is_intact = False
-            if self._on_broken is not None:
-                self._on_broken()
+            self._on_broken(reason)

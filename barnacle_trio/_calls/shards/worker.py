@@ -17,7 +17,7 @@ import trio
 
 from barnacle_trio._base.errors import ProcessDown
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.processes.groups import Groups
+from barnacle_trio._beam.processes.groups import Groups, Scope
 from barnacle_trio._beam.processes.links import NOCONNECTION
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._calls.jobs.protocol import ERROR, LOST, OK, SCOPE, Level, Payload
@@ -39,12 +39,14 @@ from .protocol import (
     MAX_NAMED_WORKERS,
     MOVED,
     WITHDRAW,
+    WITHDRAW_IF_BUSY,
     WORKERS,
     Redirect,
     keyed_group,
     read_name,
 )
 from .tickets import Ticket
+from .unkeyed import report_unkeyed_workers
 
 # Seconds after which a job whose shard has no owner goes back to its caller, with the cause.
 # The first is for a job's first attempt, so that a caller with a short timeout learns the cause.
@@ -174,7 +176,17 @@ class KeyedWorker(JobWorker):
     ) -> None:
         group = keyed_group(self.name, self._function.shards_name)
         groups.join(self._endpoint.inbox, SCOPE, group)
-        await super().run(groups, task_status)
+        watch_scope = trio.CancelScope()
+        self._nursery.start_soon(self._report_unkeyed_workers, groups.scope(SCOPE), watch_scope)
+        try:
+            await super().run(groups, task_status)
+        finally:
+            watch_scope.cancel()
+
+    async def _report_unkeyed_workers(self, scope: Scope, cancel_scope: trio.CancelScope) -> None:
+        function = self._function
+        with cancel_scope:
+            await report_unkeyed_workers(scope, self.name, function.label, function.shards_name)
 
     # -- admission --------------------------------------------------------------------------------
 
@@ -350,13 +362,16 @@ class KeyedWorker(JobWorker):
                 self._reachable[session] = names
                 if not self._phase.is_out_of_service:
                     self._function.introductions.meet(names)
-            case (tag, int(attempt)) if tag is WITHDRAW and attempt in session.requests:
-                self._withdraw(session.requests[attempt])
+            case (tag, int(attempt)) if tag in (WITHDRAW, WITHDRAW_IF_BUSY):
+                if (request := session.requests.get(attempt)) is not None:
+                    self._withdraw(request, only_if_busy=tag is WITHDRAW_IF_BUSY)
 
-    def _withdraw(self, request: JobRequest) -> None:
-        """Send a job back if it still waits for its key or a slot."""
+    def _withdraw(self, request: JobRequest, *, only_if_busy: bool) -> None:
+        """Send a job back if it still waits for its key, or unless ``only_if_busy`` for a slot."""
         ticket = self._tickets.get(request)
-        if ticket is not None and request.turn is None:
+        if ticket is None or request.turn is not None:
+            return
+        if not (only_if_busy and ticket.is_admitted):
             self._send_back(ticket, Redirect(None, self._owner.explain_wait(ticket)))
             self._scheduler.cancel(request)
 
