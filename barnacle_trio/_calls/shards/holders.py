@@ -9,6 +9,7 @@ it. That matters because a task can outlive the call that has started it.
 import itertools
 import os
 from collections.abc import Hashable, Iterable
+from contextvars import ContextVar
 from typing import Any
 
 from barnacle_trio.etf import Atom
@@ -17,6 +18,11 @@ _CONTEXT = Atom("context")  # The key of a request that has the propagated value
 _NAME = b"barnacle_trio.holders"
 # Only the innermost callers are kept, so that a chain of background tasks cannot grow for ever.
 MAX_HOLDERS_BYTES = 2048
+
+# Most calls make no nested call, so a call's own token joins the others only in a nested request.
+# Until the call starts, the token is in its request, under a key that no peer can send.
+OWN_TOKEN = object()
+current_token: ContextVar[bytes | None] = ContextVar("token of a call by key", default=None)
 
 
 def holders_of(request: dict[Any, Any]) -> bytes:
