@@ -37,6 +37,7 @@ class _LosslessInbox(Inbox):
     def __init__(self, pid: Pid, name: str | None, on_message: Callable[[], None]) -> None:
         super().__init__(pid, name=name, max_length=sys.maxsize)
         self._on_message = on_message
+        self.unread = self._messages
 
     def deliver(self, message: Any, _size: int = 0, /) -> None:
         self.deliver_small([message])
@@ -46,10 +47,6 @@ class _LosslessInbox(Inbox):
             self._messages += messages
             self._on_message()
 
-    def take_all(self) -> Iterator[Any]:
-        while self._messages:
-            yield self._messages.popleft()
-
 
 class Endpoint:
     """The Erlang process through which a submitter or a worker (the "owner") exchanges messages.
@@ -58,6 +55,9 @@ class Endpoint:
     That callback may run outside the owner's task; see `Soon`.
 
     Sending never waits, and never calls back into the owner.
+
+    Attributes:
+      messages: those that have arrived, in order. The owner removes them.
     """
 
     def __init__(self, processes: Processes, nursery: trio.Nursery, name: str | None) -> None:
@@ -67,6 +67,7 @@ class Endpoint:
 
         self.pid = processes.identifiers.make_pid()
         self.inbox = _LosslessInbox(self.pid, name, self.wake)
+        self.messages = self.inbox.unread
         processes.add(self.inbox)
 
         self._end: BaseException | None = None  # Why nothing more can be received.
@@ -77,7 +78,7 @@ class Endpoint:
         self._soon = current_soon()
         self._step_without_task: Callable[[], None]
         self._is_woken = False
-        self._sleeper = trio.lowlevel.ParkingLot()
+        self._sleeper: trio.lowlevel.Task | None = None  # The task in `run`, while it waits.
         self._timer = trio.CancelScope()
         self._deadline = math.inf
         self.inbox.add_waiter(self._on_end, None)  # Called only with the error that ends the inbox.
@@ -102,14 +103,29 @@ class Endpoint:
                     if self._is_woken:
                         await trio.lowlevel.checkpoint()
                     else:
-                        await self._sleeper.park()
+                        await self._sleep()
+
+    @trio.lowlevel.enable_ki_protection
+    async def _sleep(self) -> None:
+        def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
+            self._sleeper = None
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        self._sleeper = trio.lowlevel.current_task()
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    @trio.lowlevel.enable_ki_protection
+    def _end_sleep(self) -> None:
+        task, self._sleeper = self._sleeper, None
+        if task is not None:
+            trio.lowlevel.reschedule(task)
 
     def wake(self) -> None:
         """Make `run` call its ``step`` callback again soon."""
         if not self._is_woken:
             self._is_woken = True
             if self._sleeper and not self._soon.try_call(self._step_without_task):
-                self._sleeper.unpark()
+                self._end_sleep()
 
     def _step_if_woken(self, step: Callable[[], object]) -> None:
         """Call ``step`` if `wake` has asked for it, without waking the task that is in `run`."""
@@ -122,7 +138,7 @@ class Endpoint:
         except BaseException as error:  # noqa: ASYNC103 - `run` raises it
             self._end = error
         if self._end is not None:
-            self._sleeper.unpark()
+            self._end_sleep()
 
     def set_deadline(self, deadline: float) -> None:
         """Make `run` call its ``step`` callback no later than ``deadline``."""
@@ -145,10 +161,6 @@ class Endpoint:
         self._processes.close(self.inbox, reason)
 
     # -- receiving --------------------------------------------------------------------------------
-
-    def take_messages(self) -> Iterator[Any]:
-        """Yield the messages that have arrived, in order."""
-        return self.inbox.take_all()
 
     def _on_end(self, result: outcome.Outcome[Any]) -> None:
         if self._end is None and isinstance(result, outcome.Error):

@@ -58,7 +58,7 @@ class Roster:
 
     def set_capacity(self, worker: WorkerLink, capacity: int) -> None:
         """Record how many jobs a worker can accept at a time, and update the total."""
-        if capacity != worker.capacity and worker in self.available:
+        if worker in self.available:
             self.capacity += max(worker.slots, capacity) - max(worker.slots, worker.capacity)
         worker.capacity = capacity
 

@@ -206,14 +206,17 @@ class SubmitterSession:
                 self._sessions.on_command(self, command)
 
     def _handle_run(self, grant: int | None, entries: list[Any], now: float) -> None:
-        started_at = trio.current_time()
-        requests = [request for entry in entries if (request := self._accept(entry, now))]
+        if grant is None:
+            self._scheduler.offer(self._accept_all(entries, now), now)
+            return
 
-        if grant is not None:
-            decode_seconds = trio.current_time() - started_at
-            self._scheduler.answer(self.reservation, grant, requests, now, decode_seconds)
-        else:
-            self._scheduler.offer(requests, now)
+        started_at = trio.current_time()
+        requests = self._accept_all(entries, now)
+        decode_seconds = trio.current_time() - started_at
+        self._scheduler.answer(self.reservation, grant, requests, now, decode_seconds)
+
+    def _accept_all(self, entries: list[Any], now: float) -> list[JobRequest]:
+        return [request for entry in entries if (request := self._accept(entry, now))]
 
     def _accept(self, entry: Any, now: float) -> JobRequest | None:
         """Decode one job of a ``run`` message, and register it in this session.

@@ -1,10 +1,11 @@
 """Lets a running job give up its slot while it waits for the nested jobs that it submits."""
 
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from threading import get_ident
+from typing import Protocol
 
 from barnacle_trio._base.task_context import detach_decimal_context, held_locks
 from barnacle_trio._execution.running import RunningCall, current_call, thread_released
@@ -12,25 +13,21 @@ from .protocol import Level
 from .queue_items import JobRequest
 
 
+class SlotHolder(Protocol):
+    """Has the slot of a call. ``holds_lock`` says if the waiting task has a cluster-wide lock."""
+
+    def release_slot(self, holds_lock: bool) -> None: ...
+    async def reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None: ...
+
+
 class FunctionCall(RunningCall):
-    """One running call of a worker's function, for a single job or for a batch.
+    """One running call of a worker's function, for a single job or for a batch."""
 
-    The call uses ``release_slot`` and ``reacquire_slot`` to give up its slot while it waits for
-    nested jobs. Their last argument says whether the waiting task holds a cluster-wide lock.
-    """
+    __slots__ = ("is_over", "requests", "turn")
 
-    __slots__ = ("is_over", "loop_thread", "reacquire_slot", "release_slot", "requests")
-
-    def __init__(
-        self,
-        name: str,
-        requests: list[JobRequest],
-        release_slot: Callable[[bool], None],
-        reacquire_slot: Callable[[FunctionCall, bool], Awaitable[None]],
-    ) -> None:
+    def __init__(self, name: str, requests: list[JobRequest], turn: SlotHolder) -> None:
         super().__init__(name)
-        self.release_slot = release_slot
-        self.reacquire_slot = reacquire_slot
+        self.turn = turn
         self.requests = requests
         self.is_over = False  # Tasks that the call started elsewhere may still submit jobs.
 
@@ -94,9 +91,9 @@ async def slot_released() -> AsyncIterator[None]:
         yield
         return
 
-    job.release_slot(bool(held_locks.get()))
+    job.turn.release_slot(bool(held_locks.get()))
     with thread_released():
         try:
             yield
         finally:
-            await job.reacquire_slot(job, bool(held_locks.get()))  # noqa: ASYNC102 - shields
+            await job.turn.reacquire_slot(job, bool(held_locks.get()))  # noqa: ASYNC102 - shields

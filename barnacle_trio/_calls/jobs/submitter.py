@@ -148,6 +148,7 @@ class Submitter:
         self._will_redial = will_redial
         self._call = call
         self._nursery = nursery
+        self._clock = trio.lowlevel.current_clock()
         self._limits = protocol.payload_limits(processes.signals.limits)
 
         self._dispatcher = self.dispatcher_class(
@@ -208,7 +209,7 @@ class Submitter:
 
     async def _wait_for(self, job: PendingJob, caller: _SingleJob) -> Job:
         try:
-            self.submit(job)
+            self.submit(job, self._clock.current_time())
             await caller.done.wait()
         except BaseException:
             self.cancel(job)
@@ -232,18 +233,20 @@ class Submitter:
     @trio.lowlevel.enable_ki_protection
     def add(self, job: PendingJob) -> None:
         """Queue a job. The next call of `step` tries to send it."""
-        self._dispatcher.add(job, trio.current_time())
+        self._dispatcher.add(job, self._clock.current_time())
         self._endpoint.wake()
 
-    def submit(self, job: PendingJob) -> None:
+    @trio.lowlevel.enable_ki_protection
+    def submit(self, job: PendingJob, now: float) -> None:
         """Queue a job, and try to send it immediately if no other job is unfinished.
 
         Otherwise, it is left to the next `step`, so that several jobs can share a message.
         """
-        if self._dispatcher.submitted or self._dispatcher.backlog.length:
-            self.add(job)
+        dispatcher = self._dispatcher
+        dispatcher.add(job, now)
+        if dispatcher.submitted or dispatcher.backlog.length > 1:
+            self._endpoint.wake()
         else:
-            self._dispatcher.add(job, trio.current_time())
             self.step()
 
     def shed(self, job: PendingJob, error: Exception) -> None:
@@ -344,15 +347,18 @@ class Submitter:
     @trio.lowlevel.enable_ki_protection
     def step(self) -> None:
         """Handle the messages that have arrived, then send waiting jobs and reservations."""
-        now = trio.current_time()
-        for message in self._endpoint.take_messages():
-            self._handle_message(message, now)
+        now = self._clock.current_time()
+        messages = self._endpoint.messages
+        while messages:
+            self._handle_message(messages.popleft(), now)
 
-        if self._prober.was_paused(now) and self.waiting:
+        if self._dispatcher.backlog.length and self._prober.was_paused(now):
             self._avoid_closed_connections(now)
 
         deadline = self._dispatcher.dispatch(now)
-        self._endpoint.set_deadline(min(deadline, self.timers.run_expired(now)))
+        if now >= self.timers.next_deadline:
+            self.timers.run_expired(now)
+        self._endpoint.set_deadline(min(deadline, self.timers.next_deadline))
         self._update_counters()
 
     def _avoid_closed_connections(self, now: float) -> None:
@@ -412,7 +418,8 @@ class Submitter:
         worker.has_replied = True
         match event:
             case (protocol.RESULTS, list(results), int(capacity)):
-                self._dispatcher.roster.set_capacity(worker, capacity)
+                if capacity != worker.capacity:
+                    self._dispatcher.roster.set_capacity(worker, capacity)
                 self._handle_results(worker, results, now)
             case (protocol.GRANT | protocol.ADVANCE as tag, *fields):
                 self._handle_grant(worker, fields, is_advance=tag is protocol.ADVANCE)

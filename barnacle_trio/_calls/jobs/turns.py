@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 import trio
@@ -61,49 +62,55 @@ def _encode_item(encode: Callable[[Any], Payload], result: Any) -> Payload | Fai
         return Failure.capture(error)
 
 
+@dataclass(frozen=True, slots=True)
+class TurnSetup:
+    """What all turns of a worker have in common."""
+
+    name: str
+    running: RunningCalls
+    output: TurnOutput
+    scheduler: Scheduler
+    executor: Executor
+    context: Context  # Each call runs in a copy.
+    clock: trio.abc.Clock
+    is_batched: bool  # Whether the function takes a list of arguments.
+
+
 class RunningTurn:
     """Calls the job function for the jobs of a `Turn`, and reports the results to the worker."""
 
-    def __init__(
-        self,
-        turn: Turn,
-        *,
-        name: str,
-        running: RunningCalls,
-        output: TurnOutput,
-        scheduler: Scheduler,
-        executor: Executor,
-        context: Context,
-        is_batched: bool,
-    ) -> None:
+    def __init__(self, turn: Turn, setup: TurnSetup) -> None:
         self._turn = turn
-        self._running = running
-        self._output = output
-        self._scheduler = scheduler
-        self._function_takes_batches = is_batched
+        self._setup = setup
+        self._output = setup.output
 
         self._completed = 0
         # The results of short jobs are sent together, at the end of the turn.
-        self._defers_results = not is_batched
+        self._defers_results = not setup.is_batched
 
         self._nested_waits = 0
         self._slot_returned: trio.Event | None = None  # Exists while tasks wait for the slot.
 
         self._calls: list[FunctionCall] = []
         specs: list[CallSpec] = []
-        release, reacquire = self._release_slot, self._reacquire_slot
-        for group in _group(turn.requests, is_batched):
-            call = FunctionCall(name, group, release, reacquire)
-            call_context = context.copy()
-            call_context.run(call.enter_context)
-            argument = [request.argument for request in group] if is_batched else group[0].argument
-            self._calls.append(call)
-            specs.append(((argument,), call_context))
+        if setup.is_batched:
+            for batch in _batches(turn.requests):
+                specs.append(self._add_call(batch, [request.argument for request in batch]))
+        else:
+            for request in turn.requests:
+                specs.append(self._add_call([request], request.argument))
 
-        running.add(self._calls[0], turn.started_at)
-        output.count_running(len(self._calls[0].requests))
-        self._submission = executor.submit_serial(specs, self._on_done)
+        setup.running.add(self._calls[0], turn.started_at)
+        self._output.count_running(len(self._calls[0].requests))
+        self._submission = setup.executor.submit_serial(specs, self._on_done)
         self._submission.on_wait = self._on_wait
+
+    def _add_call(self, requests: list[JobRequest], argument: Any) -> CallSpec:
+        call = FunctionCall(self._setup.name, requests, self)
+        self._calls.append(call)
+        context = self._setup.context.copy()
+        context.run(call.enter_context)
+        return (argument,), context
 
     def running_call(self) -> RunningCall | None:
         return self._calls[self._completed] if self._completed < len(self._calls) else None
@@ -117,7 +124,7 @@ class RunningTurn:
         for index in range(self._completed, len(self._calls)):
             call = self._calls[index]
             if request in call.requests and call.is_cancelled:
-                self._running.mark_cancelled(call)
+                self._setup.running.mark_cancelled(call)
                 self._submission.cancel(index)
                 self.resume()
 
@@ -137,18 +144,18 @@ class RunningTurn:
         self._output.wake()
 
     def _on_wait(self) -> None:
-        self._scheduler.record_wait(self._turn)
+        self._setup.scheduler.record_wait(self._turn)
         if self._turn.is_packed:  # Its other jobs can overlap with this one in other slots.
             self.shorten()
 
     def _on_done(self, index: int, result: Any) -> None:
-        now = trio.current_time()
+        now = self._setup.clock.current_time()
         call = self._calls[index]
         call.is_over = True
         self._completed += 1
-        self._running.remove(call)
+        self._setup.running.remove(call)
 
-        if self._function_takes_batches:
+        if self._setup.is_batched:
             for request, item in zip(call.requests, _split(result, call), strict=True):
                 self._output.job_ended(request, item, call, now)
         else:
@@ -160,7 +167,7 @@ class RunningTurn:
             return
 
         next_call = self._calls[self._completed]
-        self._running.add(next_call, now)
+        self._setup.running.add(next_call, now)
         if not self._defers_results:
             self._output.count_running(len(next_call.requests) - len(call.requests))
             self._output.wake()
@@ -181,15 +188,15 @@ class RunningTurn:
 
     # -- nested jobs ------------------------------------------------------------------------------
 
-    def _release_slot(self, holds_lock: bool) -> None:
+    def release_slot(self, holds_lock: bool) -> None:
         """Free the running job's slot while one of its tasks waits for jobs that it submitted."""
         self._nested_waits += 1
         self.shorten()
-        self._scheduler.suspend(self._turn, trio.current_time(), holds_lock=holds_lock)
+        self._setup.scheduler.suspend(self._turn, trio.current_time(), holds_lock=holds_lock)
         self.resume()  # A job has no slot while any of its tasks waits for jobs.
         self._output.wake()
 
-    async def _reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None:
+    async def reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None:
         """Wait until the job has a slot again, after one of its tasks has awaited nested jobs.
 
         Return immediately if another task of the same job still waits for nested jobs.
@@ -198,7 +205,7 @@ class RunningTurn:
         if self._nested_waits or not self._calls:
             return
 
-        self._scheduler.resume(self._turn, trio.current_time(), holds_lock=holds_lock)
+        self._setup.scheduler.resume(self._turn, trio.current_time(), holds_lock=holds_lock)
         self._output.wake()
 
         # The wait is shielded, because a job can catch a timeout around its nested job and go on.
@@ -214,11 +221,8 @@ class RunningTurn:
             self._slot_returned = None
 
 
-def _group(requests: list[JobRequest], is_batched: bool) -> list[list[JobRequest]]:
-    """Group jobs into lists, one list for each call of the job function."""
-    if not is_batched:
-        return [[request] for request in requests]
-
+def _batches(requests: list[JobRequest]) -> list[list[JobRequest]]:
+    """Group jobs into lists, one list for each call of a function that takes batches."""
     batch = [request for request in requests if not request.alone]
     singles = [[request] for request in requests if request.alone]
     return [batch, *singles] if batch else singles

@@ -39,7 +39,7 @@ from .queue_items import Grant, JobRequest, Turn
 from .scheduler import Scheduler
 from .sessions import ServedDeclaration, Sessions, SubmitterSession
 from .slot_gate import SlotGate
-from .turns import RunningTurn, encode_batch
+from .turns import RunningTurn, TurnSetup, encode_batch
 
 if TYPE_CHECKING:
     import asyncio
@@ -178,18 +178,18 @@ class JobWorker:
         self._processes = processes
         self._work = processes.work
         self._phase = processes.phase
+        self._clock = trio.lowlevel.current_clock()
         self._limits = protocol.payload_limits(processes.signals.limits)
 
         def encode_result(result: Any) -> protocol.Payload:
             return options.encode(result, self._limits)
 
-        self._executor = executors.create(
+        executor = executors.create(
             options.function,
             encode=partial(encode_batch, encode_result) if options.batch > 1 else encode_result,
             thread=thread,
             loop=options.loop,
         )
-        self._running_calls = executors.running
         self._context = copy_context()
         self._context.run(is_serving_peer.set, True)
         backpressure = Backpressure(self.wake)
@@ -197,7 +197,7 @@ class JobWorker:
         self._context.run(current_backpressure.set, backpressure if is_remote_function else None)
         self._failures = FailureLog(options.name, "job", is_remote_function=is_remote_function)
 
-        uses_threads = isinstance(self._executor, ThreadExecutor)
+        uses_threads = isinstance(executor, ThreadExecutor)
         self._scheduler = self.scheduler_class(
             self,
             slots=options.usable_slots,
@@ -205,6 +205,16 @@ class JobWorker:
             local=processes.signals.local,
             max_suspended=MAX_SUSPENDED_THREADS if uses_threads else None,
             backpressure=backpressure,
+        )
+        self._turn_setup = TurnSetup(
+            name=options.name,
+            running=executors.running,
+            output=self,
+            scheduler=self._scheduler,
+            executor=executor,
+            context=self._context,
+            clock=self._clock,
+            is_batched=options.batch > 1,
         )
         self._turns: dict[Turn, RunningTurn] = {}
         self._running_jobs = 0
@@ -381,11 +391,12 @@ class JobWorker:
 
         self._is_stepping = True
         try:
-            now = trio.current_time()
+            now = self._clock.current_time()
             if self._phase.handing_over.is_set() and not self._is_draining:
                 self._start_drain()
-            for message in self._endpoint.take_messages():
-                self._handle_message(message, now)
+            messages = self._endpoint.messages
+            while messages:
+                self._handle_message(messages.popleft(), now)
 
             self._sessions.send_results()
             self._endpoint.set_deadline(self._scheduler.schedule(now))
@@ -456,16 +467,7 @@ class JobWorker:
             owner.give_back(owned)
 
     def start_turn(self, turn: Turn) -> None:
-        self._turns[turn] = RunningTurn(
-            turn,
-            name=self._options.name,
-            running=self._running_calls,
-            output=self,
-            scheduler=self._scheduler,
-            executor=self._executor,
-            context=self._context,
-            is_batched=self._options.batch > 1,
-        )
+        self._turns[turn] = RunningTurn(turn, self._turn_setup)
 
     def shorten_turn(self, turn: Turn) -> None:
         self._turns[turn].shorten()
@@ -492,6 +494,14 @@ class JobWorker:
             is_ok = type(result) is Failure and result.is_listed
             status, payload = self._describe_failure(result)
 
+        if not request.is_cancelled:
+            owner: RequestOwner = request.owner
+            owner.finish(request, status, payload, result if status is ERROR else None)
+        # After the last job of a turn, the submitters need not wait for the bookkeeping.
+        turn = request.turn
+        if turn is not None and request is turn.requests[-1] and not self._is_stopped:
+            self._sessions.send_results()
+
         self._processes.jobs[self._options.name, "done" if is_ok else "failed"] += 1
         # The end of a stream's reader can stop the call before its job is cancelled.
         was_stopped = call.cancelled_at is not None and not request.is_cancelled
@@ -501,13 +511,7 @@ class JobWorker:
             is_cancelled = request.is_cancelled or was_stopped
             observer.job_ended(call, now, is_cancelled=is_cancelled, is_ok=is_ok)
 
-        if not request.is_cancelled:
-            owner: RequestOwner = request.owner
-            owner.finish(request, status, payload, result if status is ERROR else None)
-
     def turn_ended(self, turn: Turn, completed: int, now: float) -> None:
-        if not self._is_stopped:  # The submitters need not wait for the bookkeeping.
-            self._sessions.send_results()
         del self._turns[turn]
         self._scheduler.finish(turn, completed, now)
         if self._is_stopped:

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from contextvars import copy_context
 from typing import Any, Self
 
@@ -233,6 +232,11 @@ class CallJob:
         self._call = call
         self._timers: list[int] = []
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the job has started, and has neither ended nor been cancelled."""
+        return self._on_done is not None
+
     @trio.lowlevel.enable_ki_protection
     def start(self, on_done: Callable[[Job], object]) -> None:
         """Submit the job, and call ``on_done`` once it has succeeded or failed.
@@ -242,12 +246,12 @@ class CallJob:
         """
         self._on_done = on_done
         self._started_at = trio.current_time()
-        host = self._caller.host
         try:
-            host.check_open()
             if self._caller.is_connected(self._options.node):
-                self._submit()
+                self._submit(self._started_at)
             else:
+                host = self._caller.host
+                host.check_open()
                 self._dial_scope = trio.CancelScope()
                 host.nursery.start_soon(self._dial, self._dial_scope)
         except Exception as error:
@@ -275,6 +279,12 @@ class CallJob:
 
         If the current task belongs to another job, that job gives up its slot during the wait.
         """
+        if submission_level() is Level.TOP:
+            return await self._wait()
+        async with slot_released():
+            return await self._wait()
+
+    async def _wait(self) -> Job:
         is_done = trio.Event()
         results: list[Job] = []
 
@@ -282,29 +292,28 @@ class CallJob:
             results.append(job)
             is_done.set()
 
-        async with nullcontext() if submission_level() is Level.TOP else slot_released():
-            try:
-                await trio.lowlevel.checkpoint_if_cancelled()
-                self.start(on_done)
-                await is_done.wait()
-            except BaseException:
-                self.cancel()
-                raise
+        try:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            self.start(on_done)
+            await is_done.wait()
+        except BaseException:
+            self.cancel()
+            raise
         return results.pop()
 
     async def _dial(self, scope: trio.CancelScope) -> None:
         try:
             with scope:
                 await self._caller.connect(self._definition, self._options)
-                if self._on_done is not None:
-                    self._submit()
+                if self.is_unfinished:
+                    self._submit(trio.current_time())
         except Exception as error:
             self._fail(error)
         except trio.Cancelled:
             self._fail(trio.ClosedResourceError("this node was closed"))
             raise
 
-    def _submit(self) -> None:
+    def _submit(self, now: float) -> None:
         options = self._options
         route = self._route = self._caller.route(options.node)
         route.acquire()
@@ -323,7 +332,7 @@ class CallJob:
         # The reader of a stream enforces the timeout itself, because reading can outlast the job.
         if options.timeout < math.inf and not self._definition.signature.is_stream:
             self._add_timer(options.timeout, self._time_out)
-        submitter.submit(job)
+        submitter.submit(job, now)
 
     def _add_timer(self, seconds: float, function: Callable[[], None]) -> None:
         self._timers.append(self._submitter.timers.add(self._started_at + seconds, function))
