@@ -2,8 +2,6 @@
 
 from queue import SimpleQueue
 
-from outcome import Error
-
 from barnacle_trio._calls.jobs.job import Job
 from barnacle_trio._calls.remote.call import CallJob
 from ._loop import LoopThread
@@ -31,17 +29,18 @@ class BlockingJob:
             self._loop.call_soon(self._cancel)
             raise
 
-        if isinstance(result, Error):
-            raise self._loop.end_error()
-        return result
+        if isinstance(result, Job):
+            return result
+        raise self._loop.end_error()
 
     # -- in the loop ------------------------------------------------------------------------------
 
     def _start(self) -> None:
         if self._loop.session is not None:
             self._reachability = self._loop.session.reachability
-            self._reachability.watch(self._give_up, self._has_worker)
             self._job.start(self._on_done)
+            if self._job.is_unfinished:
+                self._reachability.watch(self._give_up, self._has_worker)
 
     def _on_done(self, result: Job) -> None:
         self._reachability.unwatch(self._give_up)
