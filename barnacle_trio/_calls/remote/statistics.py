@@ -193,6 +193,7 @@ class ServedFunction:
         self._failures = 0  # A failed batch counts once, since one bad input can fail all of it.
         self._recent_failures = RecentCount()
         self._last_failed: RunningCall | None = None
+        self._first_failed_at = self._last_failed_at = 0.0  # Of the latest failures in a row.
         self._success = (-math.inf, 0)  # The time of the last one, and `_failures` at that time.
         # The same for the last items of each running stream. They count unless it fails later.
         self._deliveries: dict[RunningCall, tuple[float, int]] = {}
@@ -239,6 +240,9 @@ class ServedFunction:
             self._success = max(self._success, delivery)
         elif call is not self._last_failed:
             self._last_failed = call
+            if self._failures == self._success[1]:
+                self._first_failed_at = now
+            self._last_failed_at = now
             self._failures += 1
             self._recent_failures.add(now, 1)
 
@@ -304,6 +308,11 @@ class ServedFunction:
             # Some timeouts are older than a burst would be, and they have not stopped.
             is_overloaded=waiting() > waiting(OUTAGE_STALL_SECONDS) and waiting(STEP_SECONDS) > 0,
         )
+        if activity.consecutive_errors:
+            activity = activity._replace(
+                seconds_since_first_error=now - self._first_failed_at,
+                seconds_since_last_error=now - self._last_failed_at,
+            )
         if activity.timeouts or activity.interrupted:
             activity = activity._replace(timeout_location=self._timeout_location)
         if calls:
