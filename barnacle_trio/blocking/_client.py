@@ -314,11 +314,15 @@ class Client:
         """Cancel the calls of all threads, disconnect, and wait for the background thread to end.
 
         These calls, and all later ones, raise `trio.ClosedResourceError`. Broadcasts that are still
-        on their way get up to 10 s, and a warning is logged if they may be lost. It is safe to call
-        this more than once. Closing the client in a forked child does not affect the parent.
+        on their way get up to 10 s. It is safe to call this more than once. Closing the client in a
+        forked child does not affect the parent.
+
+        Raises:
+          PeerUnreachable: the last broadcasts may be lost. The client is closed.
         """
         self._loops.stop()
         self._loops.join()
+        self._loops.raise_if_undelivered()
 
     def __enter__(self) -> Self:
         return self
@@ -329,7 +333,11 @@ class Client:
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self.close()
+        try:
+            self.close()
+        except PeerUnreachable:
+            if exc_value is None:  # The block's own exception matters more.
+                raise
 
     def __repr__(self) -> str:
         return f"<Client, {'closed' if self._loops.is_closed else 'open'}>"

@@ -15,6 +15,7 @@ from barnacle_trio import (
     ConfigurationError,
     ConversionError,
     MissedMessages,
+    PeerUnreachable,
     Topic,
     blocking,
     epmd,
@@ -23,6 +24,7 @@ from barnacle_trio import (
     remote,
     testing,
 )
+from barnacle_trio._node.leaving import delivery
 from barnacle_trio._pubsub import publish_only
 from tests.pubsub.test_pubsub import NAME as PHOENIX_NAME
 from tests.pubsub.test_pubsub import start_adapter
@@ -118,6 +120,23 @@ async def test_close_delivers_unconfirmed_broadcast(monkeypatch):
 
         [messages] = channels.values()
         assert len(await messages.receive()) == 30_000_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("expected", [PeerUnreachable, KeyError])
+async def test_lost_broadcast_fails_the_block_unless_it_has_raised(expected, monkeypatch):
+    async def do_not_wait(_self, _connection):
+        pass
+
+    monkeypatch.setattr(publish_only._Sender, "_wait_for_receipt", do_not_wait)
+    monkeypatch.setattr(delivery, "STALL_TIMEOUT", 0.2)
+    async with open_subscribers(1) as channels, open_client(channels) as client:
+        await in_thread(client.broadcast, "Cache", "unrelated", 1)
+
+        with pytest.raises(expected), client:  # noqa: PT012 - it blocks the subscriber's loop
+            client.broadcast("Cache", KEYS, "x" * 30_000_000)
+            if expected is KeyError:
+                raise KeyError
 
 
 async def test_subscriber_learns_of_a_lost_connection():
