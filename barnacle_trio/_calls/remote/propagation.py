@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Any
 
 from barnacle_trio._base.propagation import set_values, variables, waiting_values
+from barnacle_trio._calls.shards.holders import OWN_TOKEN, current_token, pass_on
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio.etf import Atom
 from .protocol import CONTEXT
@@ -28,13 +29,20 @@ def add_context(request: dict[Atom, Any]) -> None:
         if value is not None:
             request.setdefault(CONTEXT, {})[variable.name.encode()] = _encode(variable.name, value)
 
+    if (token := current_token.get()) is not None:
+        pass_on(request, token)
+
 
 def apply_context(requests: Sequence[Any]) -> None:
     """Set the variables registered with `propagate_context` to the values in the requests.
 
     A batch has several requests. A variable is only set if they all have the same valid value.
     """
-    values = _read_values(requests[0])
+    first = requests[0]
+    if type(first) is dict and OWN_TOKEN in first:
+        current_token.set(first[OWN_TOKEN])
+
+    values = _read_values(first)
     if not values:
         return
 
