@@ -18,6 +18,7 @@ class DialStep(NamedTuple):
 
     activity: str  # follows the word "while"
     advice: str
+    is_accepted: bool = False  # whether the peer's host has accepted the connection of this step
 
 
 # This is a function because few dials time out, and because a step may learn more as it goes on.
@@ -55,6 +56,10 @@ class DialProgress:
 
     def seconds_in_step(self) -> float:
         return trio.current_time() - self._current_since
+
+    @property
+    def is_accepted(self) -> bool:
+        return self._current is not None and self._current().is_accepted
 
     def describe_timeout(self, seconds: float) -> str:
         """Say that the dial has had no answer for ``seconds``, at which step, and what to check."""
