@@ -418,7 +418,8 @@ class TlsNetwork:
         tls_location: Hashable = None
         port = remote_port(stream)
         handshake = "the TLS handshake" if port is None else f"the TLS handshake on port {port}"
-        begin_step(partial(DialStep, f"waiting for {handshake}", _SILENT_HANDSHAKE_CAUSES))
+        activity = f"waiting for {handshake}"
+        begin_step(partial(DialStep, activity, _SILENT_HANDSHAKE_CAUSES, is_accepted=True))
         try:
             contexts = await self.certificates.contexts()
             tls_location = self._with_generation(location)
