@@ -120,9 +120,24 @@ class NothingListed(DiscoveryError):
     """The source has answered, but has no entry. It may list only nodes that are healthy."""
 
 
+class NoAnswer(DiscoveryError):
+    """One of several merged sources has not answered, so it may know of any node."""
+
+
 def is_nothing_listed(error: BaseException | None) -> bool:
     """Return whether discovery has failed because a source has no entry."""
     return any(isinstance(cause, NothingListed) for cause in exception_chain(error))
+
+
+def is_answer(discovery: Discovery) -> bool:
+    """Return whether every source has said which nodes it knows, even if with an error.
+
+    That a source has no entry is an answer, because the first node must be able to start.
+    """
+    error = discovery.error
+    if any(isinstance(cause, NoAnswer) for cause in exception_chain(error)):
+        return False
+    return error is None or bool(discovery.fresh_nodes) or is_nothing_listed(error)
 
 
 class ServeMode(Enum):

@@ -585,6 +585,7 @@ class Barnacle(Stoppable):
         self._state_since = self._journal.now()
         self._state = state
         self._reporter.record_state(state)
+        self._poller.record_pause(is_paused=state == "paused")
         self._state_changed.set()
         if state != "draining":
             self._join_scope.cancel(f"the barnacle is {state}")

@@ -4,8 +4,9 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from barnacle_trio._base.errors import DiscoveryError
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._core.strategy import Discovery, is_nothing_listed
+from barnacle_trio._core.strategy import Discovery, is_answer
 
 
 class _Listing(NamedTuple):
@@ -14,6 +15,7 @@ class _Listing(NamedTuple):
     nodes: frozenset[NodeName] = frozenset()
     is_conclusive: bool = False  # whether a node that it omits no longer belongs to the cluster
     prune_after: float = 0.0
+    is_paused: bool = False
 
 
 class Listings:
@@ -39,6 +41,11 @@ class Listings:
     def is_unanswered(self) -> bool:
         """Whether the node has a barnacle, but discovery has never answered."""
         return bool(self._listings) and not self._has_answered
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether every barnacle is paused."""
+        return all(listing.is_paused for listing in self._listings.values())
 
     @property
     def prune_after(self) -> float:
@@ -71,15 +78,19 @@ class Listings:
         is_complete = result.kind == "complete"
         self._listings[barnacle] = _Listing(result.nodes, is_complete and is_registry, prune_after)
         is_first = not self._has_answered
-        if is_complete or result.fresh_nodes or is_nothing_listed(result.error):
+        if is_answer(result):
             self._has_answered = True
         self._on_result(result.nodes, is_first)
+
+    def record_pause(self, barnacle: Hashable, *, is_paused: bool) -> None:
+        if barnacle in self._listings:
+            self._listings[barnacle] = self._listings[barnacle]._replace(is_paused=is_paused)
 
     def record_failure(self, barnacle: Hashable, error: Exception) -> None:
         if barnacle not in self._listings:
             return
 
         self._listings[barnacle] = self._listings[barnacle]._replace(is_conclusive=False)
-        if is_nothing_listed(error):  # The first node of a cluster must be able to start.
+        if isinstance(error, DiscoveryError) and is_answer(Discovery(kind="failed", error=error)):
             self._has_answered = True
             self._on_change()

@@ -118,6 +118,9 @@ class Poller:
                 stack.callback(transport.subscribe(self.connections.on_peer_change))
             yield
 
+    def record_pause(self, *, is_paused: bool) -> None:
+        self._listings.record_pause(self, is_paused=is_paused)
+
     async def run(self, nursery: trio.Nursery) -> None:
         """Run rounds until cancelled. Work that may outlast a round is started in ``nursery``."""
         while True:
