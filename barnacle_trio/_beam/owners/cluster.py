@@ -18,6 +18,7 @@ from barnacle_trio.etf import Atom, Pid
 from . import messages
 from .context import NodeContext
 from .exclusive_work import ExclusiveWork
+from .hub_check import HubCheck
 from .lock_protocol import GLOBAL_NAME_SERVER
 from .lock_server import LockServer
 from .locks import Locks
@@ -55,6 +56,7 @@ class ClusterServices:
 
         self._lock_server = LockServer(context)
         self.quorum.exit_callbacks.add(self._lock_server.peer_exited)
+        self._hub_check = HubCheck(context)
         self.work = ExclusiveWork(context.processes.phase)
         self.locks = Locks(context, self._lock_server, self.work)
         context.processes.serve(GLOBAL_NAME_SERVER, self._receive, handles_calls=True)
@@ -100,10 +102,12 @@ class ClusterServices:
     def check(self, frozen_for: float = 0.0) -> None:
         """Apply the time limits. ``frozen_for`` is how long this process has just been silent."""
         quorum = self.quorum
-        if frozen_for > quorum.failure_timeout and self._listens and quorum.has_rivals:
+        if frozen_for > quorum.failure_timeout and self._listens and quorum.has_peers:
             self.locks.record_freeze(frozen_for)
         quorum.check()
         self._lock_server.check()
+        if self.work.was_used:  # A program without locks sends no messages for them.
+            self._hub_check.check()
 
     def peer_up(self, connection: Connection) -> None:
         self._lock_server.peer_up(connection)

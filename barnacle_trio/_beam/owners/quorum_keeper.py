@@ -2,8 +2,9 @@
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from enum import Enum
 from typing import NamedTuple
 
 import trio
@@ -27,10 +28,19 @@ MAX_NAMED_PEERS = 5  # in the reason for a stop
 NEEDED_AFTER_REFUSAL = 10.0
 
 
+class Cause(Enum):
+    """What stops a node. The value says what ends the stop."""
+
+    MINORITY = "that ends when they return, when discovery drops them, or when this node restarts"
+    RIVALS = "that ends when they answer or exit, and otherwise within a minute"
+    DISCOVERY = "check the strategy and its source"
+    PAUSE = "the barnacle is paused, so resume it"
+
+
 class Stop(NamedTuple):
     """Why a node is stopped. ``connected`` and ``counted`` include the node itself."""
 
-    awaits_discovery: bool
+    cause: Cause
     missing: tuple[NodeName, ...]
     connected: int
     counted: int
@@ -38,19 +48,19 @@ class Stop(NamedTuple):
 
     @property
     def reason(self) -> str:
-        if self.awaits_discovery:
+        if self.cause in (Cause.DISCOVERY, Cause.PAUSE):
             return "discovery has not answered yet, and no peer has connected"
 
         names = ", ".join(one_line(name, 100) for name in self.missing[:MAX_NAMED_PEERS])
         if len(self.missing) > MAX_NAMED_PEERS:
             names += f" and {len(self.missing) - MAX_NAMED_PEERS} more"
+        if self.cause is Cause.RIVALS:
+            return f"nodes that do not answer may still own something (missing: {names})"
         return f"only {self.connected} of {self.counted} nodes can be reached (missing: {names})"
 
     @property
     def remedy(self) -> str:
-        if self.awaits_discovery:
-            return "check the strategy and its source"
-        return "that ends when they return, when discovery drops them, or when this node restarts"
+        return self.cause.value
 
 
 class QuorumKeeper:
@@ -74,9 +84,6 @@ class QuorumKeeper:
         self._joining = joining
         self._record_event = record_event
         self._can_stop = settings.listens and not settings.allow_minority
-        self._quorum = Quorum(
-            manager.identity.name, can_stop=self._can_stop, hidden=settings.hidden
-        )
         self._search = PeerSearch(dialler, manager.nursery, self._should_connect)
         self.listings = Listings(self._record_listing, self._update)
 
@@ -86,6 +93,13 @@ class QuorumKeeper:
         self.failure_timeout = timeouts.failure_timeout
         if math.isinf(self.failure_timeout):
             self.failure_timeout = timeouts.net_ticktime
+        self._quorum = Quorum(
+            manager.identity.name,
+            can_stop=self._can_stop,
+            hidden=settings.hidden,
+            failure_timeout=self.failure_timeout,
+            is_accepted=dialler.is_accepted,
+        )
 
         # These are called when `is_stopped` or `may_take` has changed, or a lost peer has gone.
         self.change_callbacks: set[Callable[[], None]] = set()
@@ -121,12 +135,13 @@ class QuorumKeeper:
         """Why this node is stopped, or None if it is not."""
         if self._stopped_at is None:
             return None
-        missing = tuple(sorted(self._quorum.missing))
-        connected = len(self._quorum.connected)
-        awaits_discovery = self._awaits_discovery and self.may_keep
-        return Stop(
-            awaits_discovery, missing, connected, connected + len(missing), self._stopped_at
-        )
+        quorum = self._quorum
+        if self.may_keep:
+            cause = Cause.PAUSE if self.listings.is_paused else Cause.DISCOVERY
+        else:
+            cause = Cause.RIVALS if quorum.is_enough else Cause.MINORITY
+        missing = tuple(sorted(quorum.missing))
+        return Stop(cause, missing, len(quorum.connected), quorum.counted, self._stopped_at)
 
     @property
     def is_needed(self) -> bool:
@@ -137,7 +152,7 @@ class QuorumKeeper:
         return self._needs > 0 or trio.current_time() < self._last_refusal_at + NEEDED_AFTER_REFUSAL
 
     @property
-    def has_rivals(self) -> bool:
+    def has_peers(self) -> bool:
         """Whether another node could take over from this one."""
         return len(self._quorum.connected) > 1 or bool(self._quorum.missing)
 
@@ -145,6 +160,10 @@ class QuorumKeeper:
     def awaits_peers(self) -> bool:
         """Whether a peer that may own something is probably about to connect."""
         return bool(self._quorum.awaited)
+
+    @property
+    def only_peer(self) -> NodeName | None:
+        return self._quorum.only_peer
 
     def has_gone(self, name: NodeName) -> bool:
         """Return whether a former peer is known to have exited, or was dropped by discovery."""
@@ -191,6 +210,9 @@ class QuorumKeeper:
             for name in self._quorum.missing:
                 if not (self._joining.is_active and self._quorum.is_only_listed(name)):
                     self.look_for(name)
+
+    def record_peers_of(self, name: NodeName, peers: Iterable[NodeName]) -> None:
+        self._quorum.record_peers_of(name, peers)
 
     def _on_peer_change(self, change: PeerChange) -> None:
         name = change.node

@@ -203,6 +203,53 @@ async def test_list_of_seeds_does_not_drop_the_other_nodes(autojump_clock, small
         await expect_no_change(cluster, 90)
 
 
+@asynccontextmanager
+async def open_star(spokes, **options):
+    """Open a cluster whose nodes know only the hub ``a``, and in which ``b`` owns the job."""
+    async with open_simulation(hosts="a", discovery=lambda *_: epmd(["a@memory"])) as cluster:
+        await cluster.start("b", program=hold_lock, **options)
+        await trio.sleep(5)
+        await cluster.start(*spokes, program=hold_lock)
+        await trio.sleep(7)
+        assert owners(cluster) == "b"
+        yield cluster
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+async def test_owner_stops_when_it_loses_the_hub_of_a_star(autojump_clock, hidden):
+    async with open_star("c", hidden=hidden) as cluster:
+        cluster.network.split("b", "ac")
+        await expect_takeover(cluster, "c", AFTER_SILENCE)
+        await expect_no_change(cluster, 90)
+        assert "only 1 of 3 nodes" in cluster["b"].node.status().stopped.reason
+
+
+async def test_owner_in_a_star_survives_a_reset(autojump_clock):
+    async with open_star("cdef") as cluster:
+        cluster.network.reset("a", "b")
+        await expect_no_change(cluster, 30)
+
+
+async def test_both_continue_once_a_star_has_shrunk_to_two(autojump_clock):
+    async with open_star("c") as cluster:
+        await cluster["c"].close()
+        await trio.sleep(7)
+        cluster["a"].vanish()
+        await expect_no_change(cluster, 30)
+
+
+@pytest.mark.parametrize("delay", [0, 4])
+async def test_node_that_changes_sides_and_exits(autojump_clock, open_cluster, delay):
+    async with open_cluster("abcd") as cluster:
+        cluster.network.split("ab", "cd")
+        await trio.sleep(30)
+        cluster.network.heal_all()
+        cluster.network.split("a", "bcd")
+        await trio.sleep(delay)
+        cluster["b"].kill()
+        await expect_takeover(cluster, "cd", AFTER_SILENCE)
+
+
 async def test_owner_on_large_side_continues(autojump_clock, open_cluster):
     async with open_cluster("abcde", owner="e") as cluster:
         cluster.network.split("ab", "cde")
@@ -357,6 +404,37 @@ async def test_freeze_of_any_length_leaves_one_owner(autojump_clock, open_cluste
     async with open_cluster("abc") as cluster:
         await cluster["a"].freeze(seconds)
         await expect_takeover(cluster, "abc", 15)
+
+
+@pytest.mark.parametrize("pause", ["freeze", "block"])
+async def test_node_that_starts_beside_its_paused_peer_waits(autojump_clock, open_cluster, pause):
+    async with open_cluster("ab") as cluster:
+        cluster["b"].kill()
+        await trio.sleep(1)
+        cluster.nursery.start_soon(getattr(cluster["a"], pause), 20)
+        await cluster.start("b")
+        await trio.sleep(15)
+        assert "may still own something (missing: a@" in cluster["b"].node.status().stopped.reason
+        await expect_takeover(cluster, "ab", 15)
+        assert cluster["b"].node.status().stopped is None
+
+
+async def test_wait_for_a_peer_that_stays_frozen_ends(autojump_clock, open_cluster):
+    async with open_cluster("ab") as cluster:
+        cluster.nursery.start_soon(cluster["a"].freeze, 65)
+        cluster["b"].kill()
+        await cluster.start("b")
+        await trio.sleep(64)
+        assert owners(cluster) == "ab"
+        await expect_takeover(cluster, "b", 2)
+
+
+async def test_node_that_starts_without_its_only_peer_continues(autojump_clock, open_cluster):
+    async with open_cluster("ab") as cluster:
+        cluster["a"].vanish()
+        cluster["b"].kill()
+        await cluster.start("b")
+        await expect_takeover(cluster, "b", 4)
 
 
 # -- Hidden nodes ---------------------------------------------------------------------------------

@@ -15,6 +15,9 @@ from barnacle_trio import (
     DiscoveryError,
     PeerUnreachable,
     epmd,
+    fallback,
+    merge,
+    only,
     open_barnacle,
     peers_of,
     remote,
@@ -291,6 +294,35 @@ async def test_no_such_name_is_an_answer(network, autojump_clock):
     strategy = ScriptedStrategy(NothingListed("no such name"))
     async with network.open_node(A) as a, open_barnacle(strategy, a):
         assert await is_free(a)
+
+
+@pytest.mark.parametrize("other", [NothingListed("no such name"), [], [A]], ids=str)
+async def test_each_merged_source_must_answer(other, network, autojump_clock):
+    failing = ScriptedStrategy(DiscoveryError("down"), NothingListed("no such name"))
+    strategy = only(merge(ScriptedStrategy(other), failing), "*")
+    async with network.open_node(A) as a, open_barnacle(strategy, a) as barnacle:
+        with pytest.raises(PeerUnreachable, match="discovery has not answered"):
+            await is_free(a)
+        with suppress(DiscoveryError):
+            await barnacle.refresh()
+        assert await is_free(a)
+
+
+async def test_one_answer_is_enough_for_a_fallback(network, autojump_clock):
+    sources = map(ScriptedStrategy, [NothingListed("no such name"), DiscoveryError("down")])
+    async with network.open_node(A) as a, open_barnacle(fallback(*sources), a):
+        assert await is_free(a)
+
+
+async def test_stop_names_the_pause_that_keeps_discovery_from_answering(network, autojump_clock):
+    strategy = ScriptedStrategy(DiscoveryError("down"))
+    async with network.open_node(A) as a, open_barnacle(strategy, a) as barnacle:
+        await barnacle.pause()
+        with pytest.raises(PeerUnreachable, match="the barnacle is paused, so resume it"):
+            await is_free(a)
+        await barnacle.resume()
+        with pytest.raises(PeerUnreachable, match="check the strategy"):
+            await is_free(a)
 
 
 async def test_failing_barnacle_does_not_cancel_an_earlier_lock(network, autojump_clock):

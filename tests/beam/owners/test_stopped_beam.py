@@ -1,6 +1,7 @@
-"""A stopped Python node does not hold up the BEAM nodes that it still reaches."""
+"""A Python node stops without its BEAM hub, and does not hold up the BEAM nodes that it reaches."""
 
 import pytest
+import trio
 
 from barnacle_trio import Atom, PeerUnreachable, epmd, open_barnacle, open_node
 from tests.support.beam import COOKIE, open_beam, unique
@@ -29,3 +30,23 @@ async def test_beam_nodes_keep_their_names_and_locks(erlang, mapper, member):
         assert await beam.eval("global:unregister_name(leader)") == "ok"
         lock = "global:trans({ledger, self()}, fun() -> held end, [node() | nodes()], 0)"
         assert await beam.eval(lock) == "held"
+
+
+async def test_owner_stops_when_it_loses_a_beam_hub(erlang, mapper):
+    async def hold_until_hub_is_lost():
+        async with owner.lock(Atom("ledger")):
+            while owner._runtime.cluster.quorum._quorum._hub is None:  # noqa: ASYNC110
+                await trio.sleep(0.05)
+            await owner.disconnect(beam.name)
+            await trio.sleep_forever()
+
+    async with (
+        open_beam(erlang) as beam,
+        open_node(unique("owner"), cookie=COOKIE) as owner,
+        open_node(unique("standby"), cookie=COOKIE) as standby,
+    ):
+        for node in (owner, standby):
+            await node.connect(beam.name)
+        await sees(beam, owner.name, standby.name, kind="visible")
+        with trio.fail_after(30), pytest.raises(PeerUnreachable, match="only 1 of 3 nodes"):
+            await hold_until_hub_is_lost()

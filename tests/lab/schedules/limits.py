@@ -8,12 +8,16 @@ and not at what the nodes believe, so that a node which counts wrongly has no ex
 
 # How long a running node takes to notice a cut: `failure_timeout`, and a tick before it.
 NOTICE_TIME = 11
+# How long nodes keep their grants to a lost peer: `failure_timeout`.
+KEEP_TIME = 10
 # How long nodes take to connect once they can.
 MEETING_TIME = 10
 # When a node forgets a missing peer.
 FORGET_TIME = 60
 
 MAX_CLEANUP_TIME = 0.3
+# How long a node takes to stop or to reconnect after a reset, and to clean up.
+REDIAL_TIME = 2 + MAX_CLEANUP_TIME
 
 
 def find_limit(overlap, faults):
@@ -43,53 +47,57 @@ def _separations(overlap, faults):
     return _periods(faults, ["cut"], begin - MEETING_TIME, begin, _hosts(overlap))
 
 
-def _count_visible(faults, at):
+def _visible(faults, at):
     visible = [process for process in faults.cluster.all_processes if not process.is_hidden]
-    return sum(process.started_at <= at < process.ended_at for process in visible)
+    return [process for process in visible if process.started_at <= at < process.ended_at]
 
 
 def cleans_up_after_freeze(overlap, faults):
     """The older owner was cancelled as it resumed, but its cleanup takes time."""
     host = {overlap.first.owner.basename}
     freezes = _periods(faults, ["frozen"], overlap.begin - MAX_CLEANUP_TIME, overlap.begin, host)
-    return any(overlap.end <= freeze.end + MAX_CLEANUP_TIME for freeze in freezes)
+    return any(
+        freeze.begin + KEEP_TIME <= overlap.second.begin
+        and overlap.end <= freeze.end + MAX_CLEANUP_TIME
+        for freeze in freezes
+    )
 
 
 def is_paused_during_cut(overlap, faults):
-    """A paused owner cannot react to a cut or a reset, and only counts silence while it runs."""
-    pauses = _periods(
-        faults, ["frozen", "blocked"], overlap.end - NOTICE_TIME, overlap.end, _hosts(overlap)
-    )
+    """The older owner was paused during a cut, and only counts silence while it runs."""
+    host = {overlap.first.owner.basename}
+    pauses = _periods(faults, ["frozen", "blocked"], overlap.end - NOTICE_TIME, overlap.end, host)
     return any(
-        _periods(faults, ["cut", "reset"], pause.begin, pause.end, pause.hosts) for pause in pauses
+        cut.begin + KEEP_TIME <= overlap.second.begin
+        for pause in pauses
+        for cut in _periods(faults, ["cut"], pause.begin, pause.end, host)
+    )
+
+
+def is_paused_after_reset(overlap, faults):
+    """The older owner was paused until its grants had run out, and stopped soon afterwards."""
+    host = {overlap.first.owner.basename}
+    pauses = _periods(faults, ["frozen", "blocked"], overlap.end - REDIAL_TIME, overlap.end, host)
+    return any(
+        reset.begin + KEEP_TIME <= min(overlap.second.begin, pause.end + REDIAL_TIME)
+        for pause in pauses
+        for reset in _periods(faults, ["reset"], pause.begin - REDIAL_TIME, pause.end, host)
     )
 
 
 def has_two_nodes(overlap, faults):
-    return _count_visible(faults, overlap.second.begin) <= 2 and bool(_separations(overlap, faults))
+    return len(_visible(faults, overlap.second.begin)) <= 2 and bool(_separations(overlap, faults))
 
 
-def starts_beside_paused_peer(overlap, faults):
-    """Of two nodes, one starts while the other is paused. To the new node, that is a split."""
+def has_no_witness_of_paused_owner(overlap, faults):
+    """While the older owner was paused, all its peers have exited, and two or more have started."""
     begin = overlap.second.begin
-    pauses = _periods(faults, ["frozen", "blocked"], begin, begin, {overlap.first.owner.basename})
-    return _count_visible(faults, begin) <= 2 and any(
-        process.name == overlap.second.owner
-        and pause.begin <= process.started_at <= begin
-        and overlap.end <= pause.end + MEETING_TIME
-        for pause in pauses
-        for process in faults.cluster.all_processes
-    )
-
-
-def has_exit_after_shift(overlap, faults):
-    """A node has changed sides and exited, before the older owner could notice that it was gone."""
-    since = overlap.second.begin - NOTICE_TIME
-    cuts = _periods(faults, ["cut"], since, overlap.second.begin, _hosts(overlap))
-    return len(cuts) > 1 and any(
-        cuts[-1].begin <= process.ended_at <= overlap.second.begin
-        and overlap.end <= cuts[-1].begin + NOTICE_TIME
-        for process in faults.cluster.all_processes
+    owner = overlap.first.owner
+    peers = [process for process in _visible(faults, begin) if process.name != owner]
+    return len(peers) > 1 and any(
+        overlap.end <= pause.end + MEETING_TIME
+        and all(pause.begin <= peer.started_at for peer in peers)
+        for pause in _periods(faults, ["frozen", "blocked"], begin, begin, {owner.basename})
     )
 
 
@@ -124,9 +132,9 @@ def _is_cut_throughout(faults, begin, end):
 LIMITS = {
     "cancelled code continues": cleans_up_after_freeze,
     "a pause during a cut": is_paused_during_cut,
+    "a pause after a reset": is_paused_after_reset,
     "a cluster of two splits": has_two_nodes,
-    "one of two nodes starts while the other is paused": starts_beside_paused_peer,
-    "a node changes sides and exits": has_exit_after_shift,
+    "all peers of a paused owner are replaced": has_no_witness_of_paused_owner,
     "a node starts during a cut": has_node_unknown_to_one_side,
     "a peer was forgotten": has_forgotten_peer,
 }

@@ -1,5 +1,6 @@
 """Runs seeds, checks the invariants, and prints one line of JSON for each seed."""
 
+import gc
 import json
 import logging
 import random
@@ -92,10 +93,11 @@ class Schedule:
 
 
 def _is_mesh(cluster):
+    lists_hidden = cluster.discovery.__name__ != "seeds"  # `peers_of` lists no hidden node.
     return all(
         other.name in process.node._runtime.peers
         for process, other in permutations(cluster.living, 2)
-        if not (process.is_hidden and other.is_hidden)  # `peers_of` lists no hidden node.
+        if lists_hidden or not (process.is_hidden and other.is_hidden)
     )
 
 
@@ -143,6 +145,9 @@ def run_seed(seed, profile, workload, *, trace):
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.disable()  # One collection for each seed is much cheaper.
     *seeds, profile, workload, trace = sys.argv[1:]
     for seed in range(*map(int, seeds)):
         print(json.dumps(run_seed(seed, profile, workload, trace=trace == "1")), flush=True)
+        gc.collect()
