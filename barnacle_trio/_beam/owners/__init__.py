@@ -13,7 +13,8 @@ members        `member.py` runs the merges that `merging.py` decides, with `mess
 singletons     `singletons.py` runs them, and lets a standby take over; `candidates.py` and
                `singleton_crashes.py` report on them
 the quorum     `quorum.py` decides whether the node may own anything; `quorum_keeper.py` feeds it,
-               and `peer_search.py` finds out whether lost peers have exited
+               `peer_search.py` finds out whether lost peers have exited, and `hub_check.py`
+               whether an only peer has other peers
 leaving        `exclusive_work.py` stops all owners before their node leaves
 on asyncio     `asyncio_cleanup.py` cancels an owner without interrupting its cleanup
 =============  ====================================================================================
