@@ -10,7 +10,8 @@ names          `names.py` has the interface, and serves guests; `member_names.py
                from the table in `name_table.py`
 members        `member.py` runs the merges that `merging.py` decides, with `messages.py`;
                `partitions.py` dials missing members, and prevents overlapping partitions
-singletons     `singletons.py` runs them, and lets a standby take over; `candidates.py` and
+singletons     `singletons.py` elects the owner, and lets a standby take over; `singleton_jobs.py`
+               runs the owner's job, which can be a `singleton_server.py`; `candidates.py` and
                `singleton_crashes.py` report on them
 the quorum     `quorum.py` decides whether the node may own anything; `quorum_keeper.py` feeds it,
                `peer_search.py` finds out whether lost peers have exited, and `hub_check.py`
