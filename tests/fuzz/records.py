@@ -2,7 +2,7 @@
 
 import enum
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache
@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import attrs
 import pydantic
 import pytest
 
@@ -97,6 +98,17 @@ class Page:
     more: list[Tag | None] | None
 
 
+@attrs.frozen
+class Point:
+    x: int
+    y: int
+
+
+# The compiled loops keep up to twelve fields on the stack.
+Twelve = make_dataclass("Twelve", [(f"field_{index}_name", int) for index in range(12)])
+Thirteen = make_dataclass("Thirteen", [("point", Point)], bases=(Twelve,))
+
+
 _MOMENT = datetime(2027, 10, 31, 2, 30, 1, 999, UTC)
 _TAG = Tag("é", 0.5)
 _ROW = Row(300, "x" * 70, True, b"\xff", (_TAG, Tag("")), _TAG, {"a": 2**40, "b": -1})
@@ -114,6 +126,8 @@ EXAMPLES = [
     (list[Logged], [Logged(number, "a") for number in range(10)]),
     (list[Outer], [Outer(Logged(number, "a"), 1) for number in range(10)]),
     (Page, Page([Row(0, "", False, b"", ())] * 9 + [_ROW], 1, [_TAG, None] * 5)),
+    (list[Twelve], [Twelve(*range(250, 262))] * 10),
+    (list[Thirteen], [Thirteen(*range(12), Point(1, 2))] * 10),
 ]
 LIMITS = [
     Limits(),
@@ -127,12 +141,13 @@ ODD_ITEMS = [
     *(b"a", b"\xff", bytes(600), bytes(70_000), Atom("a"), Atom("paid"), Atom("nan")),
     *([], [1], (), (1, 6), (True, 6), {}, {1: 1}, {"a": None}, Map([([], 1)]), b"\1", b"\0\1\1\1"),
     *(Status.TRUE, _TAG, UUID(int=0), b"%032d----" % 0, str(_EVENT.id).upper()),
+    *(b"0000000%b-0000-0000-0000-000000000000" % digit for digit in (b"_", b":", b"A", b"g")),
     *map(Decimal, ("NaN", "-0", "0.000", "1E+3", "1E-7", "0.000001", "9" * 18, "9" * 30)),
     *(date.min, time(1, fold=1), time(1, tzinfo=UTC)),
     *(_MOMENT.replace(tzinfo=None, fold=1), _MOMENT.replace(tzinfo=timezone(timedelta(hours=1)))),
     *(_MOMENT.replace(tzinfo=ZoneInfo(name), fold=1) for name in ("UTC", "Europe/Oslo")),
 ]
-_REMOVE, _ADD, _REVERSE = range(len(ODD_ITEMS), len(ODD_ITEMS) + 3)
+_REMOVE, _APPEND, _PREPEND, _REVERSE = range(len(ODD_ITEMS), len(ODD_ITEMS) + 4)
 CHANGES = range(_REVERSE + 1)
 
 
@@ -246,8 +261,9 @@ def _changed_at(value, path, change):
         entries[path[0]] = _changed_at(entries[path[0]], path[1:], change)
     elif change == _REMOVE:
         del entries[path[0]]
-    elif change == _ADD:
-        entries[Atom("other") if type(value) is dict else "dry_run"] = 1
+    elif change in (_APPEND, _PREPEND):
+        other = {Atom("other") if type(value) is dict else "dry_run": 1}
+        entries = entries | other if change == _APPEND else other | entries
     elif change == _REVERSE:
         entries = dict(reversed(entries.items()))
     else:

@@ -32,6 +32,9 @@ def check_dates():
         term = barnacle_trio.to_term(value, annotation)
         assert barnacle_trio.from_term(term, annotation) == value
     assert from_command_line("2024-01-02", date) == day
+    term = barnacle_trio.to_term(invoice(day, moment), invoice)
+    received = barnacle_trio.from_term(term, invoice)
+    assert (type(received.day), type(received.paid)) == (date, datetime)
 
     try:
         barnacle_trio.to_term(moment, date)

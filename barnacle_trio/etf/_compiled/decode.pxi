@@ -9,8 +9,8 @@ cdef struct AtomSlot:
     PyObject* value
 
 
-# A direct-mapped cache in front of `atom_cache`. A hit needs no bytes object for the key. A peer
-# that provokes collisions only makes the lookup as slow as that in the dict.
+# A cache in front of `atom_cache`, with a pair of slots for each hash. A hit needs no bytes object
+# for the key. A peer that provokes collisions only makes the lookup as slow as that in the dict.
 cdef enum:
     ATOM_SLOT_COUNT = 512
 cdef AtomSlot atom_slots[ATOM_SLOT_COUNT]
@@ -152,26 +152,56 @@ cdef void finish_term(DecodeCursor* r, bint succeeded) noexcept:
             fill_slot(&atom_slots[i], NULL, NULL)
 
 
+cdef inline uint32_t hash_key(const unsigned char* q, Py_ssize_t size) noexcept:
+    """Hash an encoded atom or binary, which has at least two bytes."""
+    cdef uint64_t multiplier = 0x9E3779B97F4A7C15ULL, result = size, word = 0
+    cdef Py_ssize_t i
+
+    if size < 4:
+        word = q[size - 1]
+    elif size < 8:
+        word = <uint64_t>u32(q) << 32 | u32(q + size - 4)
+    else:
+        for i in range(0, size - 8, 8):
+            memcpy(&word, q + i, 8)
+            result = (result ^ word) * multiplier
+            result ^= result >> 32
+        memcpy(&word, q + size - 8, 8)
+    return ((result ^ word) * multiplier) >> 32
+
+
+cdef inline AtomSlot* slots_for(uint32_t hash_value) noexcept:
+    return &atom_slots[2 * (hash_value >> 24)]  # The highest bits depend on all bytes.
+
+
+cdef inline PyObject* find_atom(AtomSlot* pair, const unsigned char* q, Py_ssize_t size) noexcept:
+    if pair[0].size == size and are_equal(pair[0].text, <const char*>q, size):
+        return pair[0].value
+    if pair[1].size == size and are_equal(pair[1].text, <const char*>q, size):
+        return pair[1].value
+    return NULL
+
+
 cdef inline object lookup_atom(DecodeCursor* r, const unsigned char* q, Py_ssize_t size):
     """Return the value of the atom in the ``size`` bytes at ``q``, which include the tag."""
-    cdef uint32_t hash_value = <uint32_t>size * 31 + q[size - 1] * 7 + q[size >> 1] * 131
-    cdef AtomSlot* slot
-    cdef PyObject* value
-    cdef object wire, found
+    cdef AtomSlot* pair = slots_for(hash_key(q, size))
+    cdef PyObject* value = find_atom(pair, q, size)
 
-    if size > 2:
-        hash_value += q[2] * 17
-    slot = &atom_slots[hash_value % ATOM_SLOT_COUNT]
-    if slot.size == size and are_equal(slot.text, <const char*>q, size):
-        return <object>slot.value
-    wire = PyBytes_FromStringAndSize(<const char*>q, size)
-    value = PyDict_GetItem(cached_atoms, wire)
+    return load_atom(r, pair, q, size) if value is NULL else <object>value
+
+
+cdef object load_atom(DecodeCursor* r, AtomSlot* pair, const unsigned char* q, Py_ssize_t size):
+    """Return the value of an atom that is not in its slots, and replace the older one with it."""
+    cdef object wire = PyBytes_FromStringAndSize(<const char*>q, size), found
+    cdef PyObject* value = PyDict_GetItem(cached_atoms, wire)
+
     if value is NULL:
         return decode_new_atom(r, wire)
     found = <object>value
     Py_INCREF(wire)
     Py_INCREF(found)
-    fill_slot(slot, <PyObject*>wire, value)
+    pair[0], pair[1] = pair[1], pair[0]
+    fill_slot(&pair[0], <PyObject*>wire, value)
     return found
 
 

@@ -106,7 +106,7 @@ cdef bint write_value(EncodeBuffer* w, object term) except -1:
     cdef object kind = type(term), key, value
     cdef Py_ssize_t size = 0, i
     cdef const char* text
-    cdef unsigned char scratch[11]
+    cdef unsigned char scratch[9]
     cdef long long number
     cdef uint64_t bits
     cdef double real
@@ -117,26 +117,7 @@ cdef bint write_value(EncodeBuffer* w, object term) except -1:
 
     if kind is int:
         number = PyLong_AsLongLongAndOverflow(term, &overflow)
-        if overflow:
-            return False
-        if 0 <= number <= 255:
-            scratch[0] = SMALL_INTEGER_EXT
-            scratch[1] = <unsigned char>number
-            return append_bytes(w, scratch, 2)
-        if -0x80000000LL <= number <= 0x7FFFFFFFLL:
-            return append_int32(w, <int32_t>number)
-        if number < -0x7FFFFFFFFFFFFFFFLL or not w.allows_bignums:
-            return False
-        scratch[0] = SMALL_BIG_EXT
-        scratch[2] = number < 0
-        if number < 0:
-            number = -number
-        while number:
-            scratch[3 + size] = number & 255
-            number >>= 8
-            size += 1
-        scratch[1] = <unsigned char>size
-        return append_bytes(w, scratch, 3 + size)
+        return not overflow and append_integer(w, number)
 
     if kind is str:
         size = len(<str>term)
@@ -277,6 +258,30 @@ cdef inline int key_flag(object key):
     if kind is int or kind is pid_type or kind is reference_type or kind is float:
         return KEY_UNAMBIGUOUS
     return KEY_OTHER
+
+
+cdef inline bint append_integer(EncodeBuffer* w, long long number) noexcept:
+    cdef unsigned char scratch[11]
+    cdef Py_ssize_t size = 0
+
+    if 0 <= number <= 255:
+        scratch[0] = SMALL_INTEGER_EXT
+        scratch[1] = <unsigned char>number
+        return append_bytes(w, scratch, 2)
+    if -0x80000000LL <= number <= 0x7FFFFFFFLL:
+        return append_int32(w, <int32_t>number)
+    if number < -0x7FFFFFFFFFFFFFFFLL or not w.allows_bignums:
+        return False
+    scratch[0] = SMALL_BIG_EXT
+    scratch[2] = number < 0
+    if number < 0:
+        number = -number
+    while number:
+        scratch[3 + size] = number & 255
+        number >>= 8
+        size += 1
+    scratch[1] = <unsigned char>size
+    return append_bytes(w, scratch, 3 + size)
 
 
 cdef inline bint append_int32(EncodeBuffer* w, int32_t number) noexcept:

@@ -110,7 +110,7 @@ cdef object read_map_with_layout(DecodeCursor* r, bytes data, dict layout, Py_ss
     return pairs if len(pairs) == count else no_term
 
 
-cdef bint skip_value(DecodeCursor* r) except -1:
+cdef inline bint skip_value(DecodeCursor* r) except -1:
     """Advance past a term without creating it. Returns True only if `read_value` would succeed."""
     cdef const unsigned char* q = r.p + r.offset
     cdef Py_ssize_t available = r.size - r.offset, size
@@ -118,34 +118,49 @@ cdef bint skip_value(DecodeCursor* r) except -1:
     if available < 2:
         return skip_bytes(r, b"j", 1)
 
-    if q[0] == SMALL_ATOM_UTF8_EXT:
-        size = 2 + q[1]
-        if size <= available:
-            lookup_atom(r, q, size)  # It validates and counts a new atom.
-    elif q[0] == SMALL_INTEGER_EXT:
+    if q[0] == SMALL_INTEGER_EXT:
         size = 2
     elif q[0] == INTEGER_EXT:
         size = 5
     elif q[0] == BINARY_EXT and available >= 5 and u32(q + 1) <= available:
         size = 5 + <Py_ssize_t>u32(q + 1)
+    elif q[0] == SMALL_ATOM_UTF8_EXT and (size := 2 + q[1]) <= available:
+        check_atom(r, q, size, hash_key(q, size))
     elif q[0] == NEW_FLOAT_EXT and available >= 9 and isfinite(f64(q + 1)):
         size = 9
     elif q[0] == NIL_EXT:
         size = 1
-    elif q[0] == SMALL_BIG_EXT and (
+    elif q[0] == SMALL_BIG_EXT and available >= 5 and (
         q[1] <= r.bignum_bytes or q[1] <= (<object>r.limits).max_bignum_bytes
     ):
         size = 3 + q[1]
-    elif q[0] == SMALL_TUPLE_EXT:
-        r.offset += 2
-        return skip_items(r, q[1])
-    elif (size := read_header(r, MAP_EXT)) >= 0:
-        return skip_pairs(r, size)
     else:
-        size = read_header(r, LIST_EXT)
-        return size > 0 and skip_items(r, size) and skip_bytes(r, b"j", 1)
+        return skip_container(r)
     r.offset += size
     return size <= available
+
+
+cdef inline int check_atom(
+    DecodeCursor* r, const unsigned char* q, Py_ssize_t size, uint32_t hash_value
+) except -1:
+    """Validate and count an atom, if it is new."""
+    if find_atom(slots_for(hash_value), q, size) is NULL:
+        load_atom(r, slots_for(hash_value), q, size)
+    return 0
+
+
+cdef bint skip_container(DecodeCursor* r) except -1:
+    """Skip a tuple, a map or a list. At least two bytes must be left."""
+    cdef const unsigned char* q = r.p + r.offset
+    cdef Py_ssize_t count
+
+    if q[0] == SMALL_TUPLE_EXT:
+        r.offset += 2
+        return skip_items(r, q[1])
+    if (count := read_header(r, MAP_EXT)) >= 0:
+        return skip_pairs(r, count)
+    count = read_header(r, LIST_EXT)
+    return count > 0 and skip_items(r, count) and skip_bytes(r, b"j", 1)
 
 
 cdef bint skip_items(DecodeCursor* r, Py_ssize_t count) except -1:
@@ -161,25 +176,37 @@ cdef bint skip_items(DecodeCursor* r, Py_ssize_t count) except -1:
 cdef bint skip_pairs(DecodeCursor* r, Py_ssize_t count) except -1:
     """Skip the content of a map, if its keys are atoms or binaries, and certainly distinct."""
     cdef uint32_t hashes[MAX_SKIPPED_KEYS]
-    cdef uint32_t hash_value
-    cdef Py_ssize_t start, i, j
+    cdef uint64_t seen = 0, bit  # A bit for each hash, which saves most comparisons.
+    cdef Py_ssize_t i, j
 
     if count > MAX_SKIPPED_KEYS or not enter_container(r, 2 * count):
         return False
     for i in range(count):
-        start = r.offset
-        if start + 2 > r.size or r.p[start] not in (SMALL_ATOM_UTF8_EXT, BINARY_EXT):
+        if not skip_key(r, &hashes[i]):
             return False
-        if not skip_value(r):
-            return False
-        hash_value = 0
-        for j in range(start + 1, r.offset):
-            hash_value = 257 * hash_value + r.p[j]
-        hashes[i] = hash_value
-        for j in range(i):
-            if hashes[j] == hash_value:
-                return False
+        bit = <uint64_t>1 << (hashes[i] >> 26)
+        if seen & bit:
+            for j in range(i):
+                if hashes[j] == hashes[i]:
+                    return False
+        seen |= bit
         if not skip_value(r):
             return False
     r.depth += 1
+    return True
+
+
+cdef inline bint skip_key(DecodeCursor* r, uint32_t* hash_value) except -1:
+    """Skip an atom or a binary, and store its hash."""
+    cdef const unsigned char* q = r.p + r.offset
+    cdef Py_ssize_t available = r.size - r.offset, size
+
+    if available >= 2 and q[0] == SMALL_ATOM_UTF8_EXT and (size := 2 + q[1]) <= available:
+        hash_value[0] = hash_key(q, size)
+        check_atom(r, q, size, hash_value[0])
+    elif (size := read_header(r, BINARY_EXT)) >= 0:
+        hash_value[0] = hash_key(q, 5 + size)
+    else:
+        return False
+    r.offset += size
     return True

@@ -108,13 +108,17 @@ cdef class Step:
     cdef Loop loop
     cdef object name, key
     cdef bytes key_wire  # If the key is an atom.
+    cdef const char* key_text  # The content of `key_wire`.
+    cdef Py_ssize_t key_size
     cdef object default  # From `UnsetFields.defaults`, or `NO_TERM`.
 
     def __init__(self, unchanged, convert, scalar, keeps_none, name=None, key=None):
         self.unchanged, self.convert, self.scalar = unchanged, convert, scalar
         self.keeps_none = keeps_none
         self.name, self.key, self.default = name, key, no_term
-        self.key_wire = atom_wire(key) if type(key) is atom_type else None
+        if type(key) is atom_type:
+            self.key_wire = atom_wire(key)
+            self.key_text, self.key_size = PyBytes_AS_STRING(self.key_wire), len(self.key_wire)
         self.loop = loop_of(convert)
         if self.loop is None:
             self.is_direct = scalar is not None or unchanged in (int, bool, bytes)
@@ -182,11 +186,23 @@ cdef inline object convert_scalar(object item):
 
 
 # The items of a record or a dict are held in an array of owned references, which takes a fraction
-# of the time of a list.
+# of the time of a list. It ends with NULL, and is on the stack if it is short.
 
-cdef inline PyObject** new_items(Py_ssize_t count) except NULL:
-    cdef PyObject** items = <PyObject**>PyMem_Calloc(count + 1, sizeof(PyObject*))
+cdef enum:
+    MAX_LOCAL_ITEMS = 12  # As many as `construct` passes on.
 
+
+cdef struct LocalItems:
+    PyObject* items[MAX_LOCAL_ITEMS + 1]
+
+
+cdef inline PyObject** new_items(Py_ssize_t count, LocalItems* local) except NULL:
+    cdef PyObject** items
+
+    if count <= MAX_LOCAL_ITEMS:
+        memset(local, 0, sizeof(LocalItems))
+        return local.items
+    items = <PyObject**>PyMem_Calloc(count + 1, sizeof(PyObject*))
     if items is NULL:
         raise MemoryError
     return items
@@ -207,7 +223,8 @@ cdef inline void free_items(PyObject** items, Py_ssize_t count) noexcept:
     for i in range(count):
         if items[i] is not NULL:
             Py_DECREF(<object>items[i])
-    PyMem_Free(items)
+    if count > MAX_LOCAL_ITEMS:
+        PyMem_Free(items)
 
 
 cdef tuple items_as_tuple(PyObject** items, Py_ssize_t count):
@@ -218,6 +235,23 @@ cdef tuple items_as_tuple(PyObject** items, Py_ssize_t count):
         Py_INCREF(<object>items[i])
         PyTuple_SET_ITEM(result, i, <object>items[i])
     return result
+
+
+cdef object construct(object cls, PyObject** items, Py_ssize_t count):
+    """Return ``cls(*items)``. For an ordinary class, it saves the tuple of the arguments."""
+    if (
+        count > MAX_LOCAL_ITEMS
+        or type(cls) is not type
+        or <Allocator>PyType_GetSlot(<PyTypeObject*>cls, Py_tp_new) != allocate_object
+    ):
+        return PyObject_CallObject(cls, items_as_tuple(items, count))
+
+    instance = allocate_object(cls, (), NULL)
+    PyObject_CallMethodObjArgs(  # The first NULL ends the arguments.
+        instance, "__init__", items[0], items[1], items[2], items[3], items[4], items[5], items[6],
+        items[7], items[8], items[9], items[10], items[11], NULL,
+    )
+    return instance
 
 
 @cython.final
@@ -368,6 +402,7 @@ cdef class TextDictLoop(Loop):
 
     cdef object run(self, object value, Progress* progress):
         cdef Py_ssize_t size, i
+        cdef LocalItems local
         cdef PyObject** items  # For each entry: its key, the converted key, and its value.
         cdef dict converted
 
@@ -375,7 +410,7 @@ cdef class TextDictLoop(Loop):
             return self.fallback(value)
         converted = {}
         size = len(<dict>value)
-        items = new_items(3 * size)
+        items = new_items(3 * size, &local)
         try:
             if not self.read_entries(<dict>value, items, size):
                 return self.fallback(value)

@@ -101,7 +101,8 @@ cdef class RecordDumper(RecordLoop):
         self.is_direct = self.has_direct_fields
 
     cdef object run(self, object value, Progress* progress):
-        cdef PyObject** items = new_items(self.size)
+        cdef LocalItems local
+        cdef PyObject** items = new_items(self.size, &local)
         cdef dict term
 
         try:
@@ -123,10 +124,12 @@ cdef class RecordDumper(RecordLoop):
         return self.write_map(packer, value, None)
 
     cdef bint write_map(self, Packer* packer, object value, NamedRecordLoop named) except -1:
-        cdef PyObject** items = new_items(self.size)
+        cdef LocalItems local
+        cdef PyObject** items = new_items(self.size, &local)
         cdef EncodeBuffer* w = &packer.buffer
         cdef bytes flags
         cdef bint has_last_entry
+        cdef Step field
         cdef Py_ssize_t i
 
         try:
@@ -139,9 +142,10 @@ cdef class RecordDumper(RecordLoop):
             if not open_packed(packer, MAP_EXT, self.size + has_last_entry, 2 * self.size):
                 return False
             for i in range(self.size):
-                if not append_wire(w, (<Step>self.fields[i]).key_wire):
+                field = <Step>self.fields[i]
+                if not append_bytes(w, field.key_text, field.key_size):
                     return False
-                if not (<Step>self.fields[i]).write(packer, <object>items[i]):
+                if not field.write(packer, <object>items[i]):
                     return False
             if named is not None:
                 if not append_entry(w, named.key, named.label_for(flags)):
@@ -208,6 +212,10 @@ cdef bint append_entry(EncodeBuffer* w, object key, object term) except -1:
     return w.elements >= 0 and write_value(w, key) and write_value(w, term)
 
 
+cdef inline bint skip_entries(DecodeCursor* r, Py_ssize_t count) except -1:
+    return skip_items(r, 2 * count)
+
+
 cdef bytes zero_bytes(Py_ssize_t size):
     """Return a new object, which may be modified until it is shared."""
     cdef bytes data = PyBytes_FromStringAndSize(NULL, size)
@@ -220,7 +228,7 @@ cdef bytes zero_bytes(Py_ssize_t size):
 cdef class RecordLoader(RecordLoop):
     """Converts a map to a record."""
 
-    cdef object name, create, create_from_args, raise_rejected
+    cdef object name, create, create_from_args, model_attributes, raise_rejected
     cdef bint may_change_fields
 
     def __init__(self, fallback, direction, steps, record, raise_rejected):
@@ -230,6 +238,7 @@ cdef class RecordLoader(RecordLoop):
         self.name = record.name
         self.create = record.create
         self.create_from_args = record.create_from_args
+        self.model_attributes = getattr(record.create, "model_attributes", None)
         self.raise_rejected = raise_rejected
         self.may_change_fields = record.may_change_fields
         # An inner record is discarded if a later field of the outer one is declined.
@@ -240,7 +249,8 @@ cdef class RecordLoader(RecordLoop):
                 field.default = self.unset.defaults.get(field.name, no_term)
 
     cdef object run(self, object term, Progress* progress):
-        cdef PyObject** items = new_items(self.size)
+        cdef LocalItems local
+        cdef PyObject** items = new_items(self.size, &local)
         cdef Py_ssize_t in_order
 
         try:
@@ -264,7 +274,8 @@ cdef class RecordLoader(RecordLoop):
             free_items(items, self.size)
 
     cdef object read(self, DecodeCursor* r, bytes data):
-        cdef PyObject** items = new_items(self.size)
+        cdef LocalItems local
+        cdef PyObject** items = new_items(self.size, &local)
 
         try:
             flags = self.read_fields(r, data, items)
@@ -277,7 +288,8 @@ cdef class RecordLoader(RecordLoop):
 
         It clears ``is_direct`` if it needs a term, because the next records probably do too.
         """
-        cdef PyObject** items = new_items(self.size)
+        cdef LocalItems local
+        cdef PyObject** items = new_items(self.size, &local)
         cdef DecodeCursor start = r[0]
 
         flags = instance = no_term
@@ -303,20 +315,27 @@ cdef class RecordLoader(RecordLoop):
         return self.run(term, progress) if flags is no_term else self.fallback(term)
 
     cdef object read_fields(self, DecodeCursor* r, bytes data, PyObject** items):
-        """Convert a map that has exactly these fields. Return its flags or None, or `NO_TERM`."""
-        cdef Py_ssize_t size = read_header(r, MAP_EXT), i
+        """Convert a map that has these fields in order. Return its flags, None or `NO_TERM`."""
+        cdef Py_ssize_t others = read_header(r, MAP_EXT) - self.size, i
+        cdef Step field
 
-        if size != self.size and (size != self.size + 1 or self.unset is None):
+        if others < 0 or (others > 1 and self.unset is not None):
             return no_term
         for i in range(self.size):
-            if not skip_wire(r, (<Step>self.fields[i]).key_wire):
-                return no_term
-            item = (<Step>self.fields[i]).read(r, data)
+            field = <Step>self.fields[i]
+            while not skip_bytes(r, field.key_text, field.key_size):
+                # A newer sender may have further fields. The flags of a model would count them.
+                if not others or self.unset is not None or not skip_entries(r, 1):
+                    return no_term
+                others -= 1
+            item = field.read(r, data)
             if item is no_term:
                 return no_term
             set_item(items, i, item)
-        if size == self.size:
+        if not others:
             return None
+        if self.unset is None:
+            return None if skip_entries(r, others) else no_term
 
         if not skip_wire(r, atom_wire(self.flags_key)):
             return no_term
@@ -335,10 +354,15 @@ cdef class RecordLoader(RecordLoop):
         """Create an instance from ``values``, or if that is None, from positional arguments."""
         try:
             if values is None:
-                return PyObject_CallObject(self.create_from_args, items_as_tuple(items, self.size))
-            return self.create(values)
+                return construct(self.create_from_args, items, self.size)
+            return self.create_from_dict(values)
         except Exception as error:
             self.raise_rejected(self.name, error, items_as_tuple(items, self.size))
+
+    cdef inline object create_from_dict(self, dict values):
+        if self.model_attributes is None:
+            return self.create(values)
+        return self.model_attributes["__pydantic_validator__"].validate_python(values)
 
     cdef object create_with_unset(self, PyObject** items, bytes flags):
         """Create a model, with the equivalents of `UnsetFields.omit_defaults` and `restore`."""
@@ -362,7 +386,7 @@ cdef class RecordLoader(RecordLoop):
         if others is None:
             return self.call_constructor(values, items)
         try:
-            instance = self.create(values)
+            instance = self.create_from_dict(values)
         except Exception:  # The default of an unset field need not be a valid input.
             return no_term
 

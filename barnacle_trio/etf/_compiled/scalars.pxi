@@ -53,11 +53,13 @@ cdef class ChoiceLoop(ScalarLoop):
 
 
 cdef enum:
+    UUID_DIGITS = 32
     UUID_CHARS = 36
+    UUID_ARGUMENTS = 5  # The last one is ``int``.
 
-
-cdef inline bint is_hyphen_at(Py_ssize_t index) noexcept:
-    return index in (8, 13, 18, 23)
+# The position of each digit in the text of a UUID. The others are hyphens.
+cdef unsigned char uuid_positions[UUID_DIGITS]
+uuid_positions[:] = [index for index in range(UUID_CHARS) if index not in (8, 13, 18, 23)]
 
 
 @cython.final
@@ -71,49 +73,84 @@ cdef class UuidLoop(ScalarLoop):
         self.cls = cls
 
     cdef object run(self, object item, Progress* progress):
-        result = self.format(item) if self.is_dump else self.parse(item)
-        return self.fallback(item) if result is None else result
-
-    cdef object format(self, object value):
-        cdef const char* alphabet = b"0123456789abcdef"
         cdef char text[UUID_CHARS]
-        cdef const unsigned char* octets
-        cdef Py_ssize_t digit = 0, i
+
+        result = no_term
+        if self.is_dump:
+            if self.format(item, text):
+                result = PyBytes_FromStringAndSize(text, UUID_CHARS)
+        elif type(item) is bytes and PyBytes_GET_SIZE(item) == UUID_CHARS:
+            result = self.parse(<const unsigned char*>PyBytes_AS_STRING(item))
+        return self.fallback(item) if result is no_term else result
+
+    cdef bint write(self, Packer* packer, object value) except -1:
+        cdef char text[UUID_CHARS]
+
+        if self.format(value, text):
+            return append_binary(&packer.buffer, text, UUID_CHARS)
+        return ScalarLoop.write(self, packer, value)
+
+    cdef object read(self, DecodeCursor* r, bytes data):
+        cdef Py_ssize_t start = r.offset
+
+        if read_header(r, BINARY_EXT) == UUID_CHARS:
+            if (value := self.parse(r.p + r.offset)) is not no_term:
+                r.offset += UUID_CHARS
+                return value
+        r.offset = start
+        return ScalarLoop.read(self, r, data)
+
+    cdef bint format(self, object value, char* text) except -1:
+        cdef const char* alphabet = b"0123456789abcdef"
+        cdef uint64_t high, low
+        cdef int i
 
         if type(value) is not self.cls:
-            return None
+            return False
         number = value.int
         if type(number) is not int:
-            return None
-        data = <bytes>number.to_bytes(16)
-        octets = <const unsigned char*>PyBytes_AS_STRING(data)
-        for i in range(UUID_CHARS):
-            if is_hyphen_at(i):
-                text[i] = c"-"
-            else:
-                text[i] = alphabet[(octets[digit // 2] >> (0 if digit % 2 else 4)) & 15]
-                digit += 1
-        return PyBytes_FromStringAndSize(text, UUID_CHARS)
+            return False
+        high = PyLong_AsUnsignedLongLongMask(number >> 64)
+        low = PyLong_AsUnsignedLongLongMask(number)
+        memset(text, c"-", UUID_CHARS)
+        for i in range(16):
+            text[uuid_positions[i]] = alphabet[(high >> (60 - 4 * i)) & 15]
+            text[uuid_positions[16 + i]] = alphabet[(low >> (60 - 4 * i)) & 15]
+        return True
 
-    cdef object parse(self, object term):
-        cdef char digits[UUID_CHARS]
-        cdef const char* text
-        cdef Py_ssize_t size = 0, i
+    cdef object parse(self, const unsigned char* text):
+        """Return the UUID for `UUID_CHARS` characters in lower case, or `NO_TERM`."""
+        cdef char digits[UUID_DIGITS + 1]
+        cdef LocalItems local
+        cdef PyObject** arguments = new_items(UUID_ARGUMENTS, &local)  # Borrowed references.
+        cdef unsigned char digit
+        cdef int is_valid = text[8] == text[13] == text[18] == text[23] == c"-", i
 
-        if type(term) is not bytes or PyBytes_GET_SIZE(term) != UUID_CHARS:
-            return None
-        text = PyBytes_AS_STRING(term)
-        for i in range(UUID_CHARS):
-            if is_hyphen_at(i):
-                if text[i] != c"-":
-                    return None
-            elif c"0" <= text[i] <= c"9" or c"a" <= text[i] <= c"f":
-                digits[size] = text[i]
-                size += 1
-            else:
-                return None
-        digits[size] = 0
-        return self.cls(None, None, None, None, PyLong_FromString(digits, NULL, 16))  # As ``int=``.
+        for i in range(UUID_DIGITS):  # Branches on random digits would be mispredicted.
+            digits[i] = digit = text[uuid_positions[i]]
+            is_valid &= (<unsigned char>(digit - c"0") < 10) | (<unsigned char>(digit - c"a") < 6)
+        if not is_valid:
+            return no_term
+        digits[UUID_DIGITS] = 0
+        number = PyLong_FromString(digits, NULL, 16)
+        for i in range(UUID_ARGUMENTS - 1):
+            arguments[i] = <PyObject*>None
+        arguments[UUID_ARGUMENTS - 1] = <PyObject*>number
+        return construct(self.cls, arguments, UUID_ARGUMENTS)
+
+
+cdef enum:
+    MAX_STRUCT_NUMBERS = 7
+
+
+@cython.final
+cdef class StructField:
+    cdef object key, term
+    cdef Py_ssize_t index  # Among the integers that vary, or -1 if the term is constant.
+
+    def __init__(self, key, term, varying):
+        self.key, self.term = key, term
+        self.index = varying.index(key) if key in varying else -1
 
 
 cdef class StructForm:
@@ -121,94 +158,121 @@ cdef class StructForm:
 
     Args:
       cls: the class of the values.
-      example: the struct of one such value.
+      example: the struct of one such value. Microseconds are in a pair with a constant.
       varying: the keys of those integers, in their order in the struct.
+      marker: a key that stands for another form if it is the first one.
     """
 
-    cdef object cls
-    cdef dict example
-    cdef tuple keys, constants  # Of the example. A field that varies has `NO_TERM` as its constant.
+    cdef object cls, marker
+    cdef dict example, fields_by_key
+    cdef tuple varying, fields
     cdef tuple wires  # The encoded struct before, between and after the integers.
+    cdef Py_ssize_t count  # Of the integers.
     cdef Py_ssize_t elements  # As the encoders count them.
 
-    def __init__(self, cls, example, varying):
-        self.cls, self.example, self.keys = cls, example, tuple(example)
-        self.constants = tuple([no_term if key in varying else example[key] for key in example])
-        self.elements = 2 * len(self.keys)
+    def __init__(self, cls, example, varying, marker=None):
+        assert len(varying) <= MAX_STRUCT_NUMBERS
+        self.cls, self.example, self.varying, self.marker = cls, example, varying, marker
+        self.fields = tuple([StructField(key, example[key], varying) for key in example])
+        self.fields_by_key = dict(zip(example, self.fields))
+        self.count = len(varying)
+        self.elements = 2 * len(example)
         self.elements += sum([len(item) for item in self.example.values() if type(item) is tuple])
 
-        gap = encoded_type(b"<gap>")
-        wire = write_term(b"", self.with_numbers([gap] * len(varying)), NO_LIMITS)
-        self.wires = tuple(wire.split(gap.wire))
+        gap, struct = encoded_type(b"<gap>"), example.copy()
+        for key in varying:
+            struct[key] = (gap, struct[key][1]) if type(struct[key]) is tuple else gap
+        self.wires = tuple(write_term(b"", struct, NO_LIMITS).split(gap.wire))
 
-    cdef list numbers_of(self, object value):
-        """Return the integers of an instance of the class, or None if it has another form."""
+    cdef bint get_numbers(self, object value, long long* numbers) except -1:
+        """Store the integers of an instance of the class. Returns False if it has another form."""
         raise NotImplementedError
 
-    cdef object create(self, list numbers):
+    cdef object create(self, const long long* numbers):
         """Return the value for some integers, or `NO_TERM`."""
         raise NotImplementedError
 
-    cdef dict with_numbers(self, list numbers):
-        """Return the struct. Microseconds are in a pair, whose second item is constant."""
+    cdef dict dump(self, const long long* numbers):
         cdef dict struct = self.example.copy()
-        cdef Py_ssize_t used = 0, i
+        cdef Py_ssize_t i
 
-        for i in range(len(self.keys)):
-            if self.constants[i] is no_term:
-                old, number = struct[self.keys[i]], numbers[used]
-                struct[self.keys[i]] = (number, old[1]) if type(old) is tuple else number
-                used += 1
+        for i in range(self.count):
+            key = self.varying[i]
+            old = struct[key]
+            struct[key] = (numbers[i], (<tuple>old)[1]) if type(old) is tuple else numbers[i]
         return struct
 
     cdef object load(self, dict struct):
-        """Return the value of a struct that has the example's keys in order, or `NO_TERM`."""
-        cdef list numbers = []
-        cdef Py_ssize_t i = 0
+        """Return the value of a struct that has the example's keys, or `NO_TERM`."""
+        cdef long long numbers[MAX_STRUCT_NUMBERS]
+        cdef PyObject* key
+        cdef PyObject* item
+        cdef Py_ssize_t position = 0, i = 0
+        cdef int overflow = 0
+        cdef StructField field
 
-        if len(struct) != len(self.keys):
+        if len(struct) != len(self.fields):
             return no_term
-        for key, item in struct.items():
-            if key is not self.keys[i]:
-                return no_term
-            constant = self.constants[i]
-            if constant is no_term:
-                if type(self.example[key]) is tuple:
-                    item = item[0] if type(item) is tuple and len(<tuple>item) == 2 else None
-                if type(item) is not int:
+        while i < len(self.fields) and PyDict_Next(struct, &position, &key, &item):
+            field = <StructField>self.fields[i]
+            if <object>key is not field.key:  # Elixir has an order of its own.
+                if type(<object>key) is not atom_type or (i == 0 and <object>key is self.marker):
                     return no_term
-                numbers.append(item)
-            elif type(item) is not type(constant) or (item is not constant and item != constant):
-                return no_term
+                field = self.fields_by_key.get(<object>key)
+                if field is None:
+                    return no_term
+            term = <object>item
+            if field.index >= 0:
+                if type(field.term) is tuple:
+                    term = (<tuple>term)[0] if type(term) is tuple and len(term) == 2 else None
+                if type(term) is not int:
+                    return no_term
+                numbers[field.index] = PyLong_AsLongLongAndOverflow(term, &overflow)
+                if overflow:
+                    return no_term
+            elif term is not field.term:
+                if type(term) is not type(field.term) or term != field.term:
+                    return no_term
             i += 1
         return self.create(numbers)
 
-    cdef bint write(self, Packer* packer, list numbers) except -1:
+    cdef bint write(self, Packer* packer, const long long* numbers) except -1:
         cdef EncodeBuffer* w = &packer.buffer
         cdef Py_ssize_t i
 
-        packer.spent_elements += 2 * len(self.keys)
+        packer.spent_elements += 2 * len(self.fields)
         w.elements -= self.elements
         if w.elements < 0 or w.depth < 2:
             return False
-        for i in range(len(numbers)):
-            if not append_wire(w, <bytes>self.wires[i]) or not write_value(w, numbers[i]):
+        for i in range(self.count):
+            if not append_wire(w, <bytes>self.wires[i]) or not append_integer(w, numbers[i]):
                 return False
-        return append_wire(w, <bytes>self.wires[len(numbers)])
+        return append_wire(w, <bytes>self.wires[self.count])
 
-    cdef object read(self, DecodeCursor* r, bytes data):
-        cdef list numbers
+    cdef object read(self, DecodeCursor* r):
+        cdef long long numbers[MAX_STRUCT_NUMBERS]
         cdef Py_ssize_t i
 
-        if not skip_wire(r, <bytes>self.wires[0]):
-            return no_term
-        numbers = []
-        for i in range(1, len(self.wires)):
-            number = read_value(r, data, <object>r.limits)
-            if type(number) is not int or not skip_wire(r, <bytes>self.wires[i]):
+        for i in range(self.count):
+            if not skip_wire(r, <bytes>self.wires[i]) or not read_small_integer(r, &numbers[i]):
                 return no_term
-            numbers.append(number)
-        return self.create(numbers)
+        return self.create(numbers) if skip_wire(r, <bytes>self.wires[self.count]) else no_term
+
+
+cdef inline bint read_small_integer(DecodeCursor* r, long long* number) noexcept:
+    """Advance past an integer of up to 32 bits, if that comes next."""
+    cdef const unsigned char* q = r.p + r.offset
+    cdef Py_ssize_t available = r.size - r.offset
+
+    if available >= 2 and q[0] == SMALL_INTEGER_EXT:
+        number[0] = q[1]
+        r.offset += 2
+    elif available >= 5 and q[0] == INTEGER_EXT:
+        number[0] = <int32_t>u32(q + 1)
+        r.offset += 5
+    else:
+        return False
+    return True
 
 
 @cython.final
@@ -216,29 +280,51 @@ cdef class TimeForm(StructForm):
     """A date or a time, whose integers are its attributes, and the first arguments of its class.
 
     ``required`` has the other attributes of such a value, and ``further_args`` the other arguments.
+    ``namespace`` is where the Python functions look the class up, and where freezegun replaces it.
     """
 
-    cdef tuple names, required
-    cdef list further_args
+    cdef tuple attributes, required, further_args
+    cdef dict namespace
+    cdef object class_name
 
-    def __init__(self, cls, example, varying, required, *further_args):
-        StructForm.__init__(self, cls, example, varying)
-        self.names = tuple([intern(key.name) for key in varying])
-        self.required, self.further_args = tuple(required.items()), list(further_args)
+    def __init__(self, cls, example, varying, namespace, required, *further_args, marker=None):
+        StructForm.__init__(self, cls, example, varying, marker)
+        self.attributes = tuple([getattr(cls, key.name) for key in varying])
+        self.required = tuple([(getattr(cls, name), required[name]) for name in required])
+        self.further_args = further_args
+        self.namespace, self.class_name = namespace, intern(cls.__name__)
 
-    cdef list numbers_of(self, object value):
-        for name, expected in self.required:
-            if getattr(value, name) is not expected:
-                return None
-        return [getattr(value, name) for name in self.names]
+    cdef bint get_numbers(self, object value, long long* numbers) except -1:
+        cdef Py_ssize_t i
 
-    cdef object create(self, list numbers):
-        for argument in self.further_args:
-            numbers.append(argument)
+        for attribute, expected in self.required:
+            if read_attribute(attribute, value) is not expected:
+                return False
+        for i in range(self.count):
+            numbers[i] = read_attribute(self.attributes[i], value)
+        return True
+
+    cdef object create(self, const long long* numbers):
+        cdef tuple arguments = PyTuple_New(self.count + len(self.further_args))
+        cdef Py_ssize_t i
+
+        for i in range(len(arguments)):
+            argument = <object>numbers[i] if i < self.count else self.further_args[i - self.count]
+            Py_INCREF(argument)
+            PyTuple_SET_ITEM(arguments, i, argument)
+        if self.namespace[self.class_name] is not self.cls:
+            return no_term
         try:
-            return PyObject_CallObject(self.cls, tuple(numbers))
+            return PyObject_CallObject(self.cls, arguments)
         except (ValueError, OverflowError):
             return no_term
+
+
+cdef inline object read_attribute(object descriptor, object value):
+    """Like `getattr`, without the search for the descriptor."""
+    cdef void* get = PyType_GetSlot(Py_TYPE(descriptor), Py_tp_descr_get)
+
+    return (<DescriptorGetter>get)(descriptor, value, type(value))
 
 
 cdef enum:
@@ -249,7 +335,7 @@ cdef enum:
 cdef class DecimalForm(StructForm):
     """A short `Decimal` in plain notation. It has a sign, a coefficient and an exponent."""
 
-    cdef list numbers_of(self, object value):
+    cdef bint get_numbers(self, object value, long long* numbers) except -1:
         cdef str text = str(value)
         cdef long long coefficient = 0
         cdef int sign = 1, exponent = 0
@@ -257,7 +343,7 @@ cdef class DecimalForm(StructForm):
         cdef Py_UCS4 character
 
         if len(text) > MAX_DECIMAL_CHARS:
-            return None
+            return False
         for character in text:
             if "0" <= character <= "9":
                 coefficient = 10 * coefficient + (<int>character - ord("0"))
@@ -267,14 +353,13 @@ cdef class DecimalForm(StructForm):
             elif character == "-":
                 sign = -1
             else:
-                return None
-        return [sign, coefficient, exponent]
+                return False
+        numbers[0], numbers[1], numbers[2] = sign, coefficient, exponent
+        return True
 
-    cdef object create(self, list numbers):
-        sign, coefficient, exponent = numbers
-        if sign not in (1, -1) or not -MAX_DECIMAL_CHARS <= exponent <= 0:
-            return no_term
-        if coefficient < 0 or coefficient.bit_length() > 64:
+    cdef object create(self, const long long* numbers):
+        sign, coefficient, exponent = numbers[0], numbers[1], numbers[2]
+        if sign not in (1, -1) or coefficient < 0 or not -MAX_DECIMAL_CHARS <= exponent <= 0:
             return no_term
         return self.cls(f"{'-' if sign < 0 else ''}{coefficient}E{exponent}")
 
@@ -290,22 +375,24 @@ cdef class StructLoop(ScalarLoop):
         self.forms = tuple(forms)
 
     cdef object run(self, object item, Progress* progress):
+        cdef long long numbers[MAX_STRUCT_NUMBERS]
         cdef StructForm form
 
         for form in self.forms:
             if self.is_dump:
-                if type(item) is form.cls and (numbers := form.numbers_of(item)) is not None:
-                    self.count(2 * len(form.keys), progress)
-                    return form.with_numbers(numbers)
+                if type(item) is form.cls and form.get_numbers(item, numbers):
+                    self.count(2 * len(form.fields), progress)
+                    return form.dump(numbers)
             elif type(item) is dict and (value := form.load(<dict>item)) is not no_term:
                 return value
         return self.fallback(item)
 
     cdef bint write(self, Packer* packer, object value) except -1:
+        cdef long long numbers[MAX_STRUCT_NUMBERS]
         cdef StructForm form
 
         for form in self.forms:
-            if type(value) is form.cls and (numbers := form.numbers_of(value)) is not None:
+            if type(value) is form.cls and form.get_numbers(value, numbers):
                 return form.write(packer, numbers)
         struct = self.fallback(value)
         packer.spent_elements += 2 * len(struct)
@@ -316,7 +403,7 @@ cdef class StructLoop(ScalarLoop):
         cdef StructForm form
 
         for form in self.forms:
-            if (value := form.read(r, data)) is not no_term:
+            if (value := form.read(r)) is not no_term:
                 return value
             r.offset = start
         return ScalarLoop.read(self, r, data)
