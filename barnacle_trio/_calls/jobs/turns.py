@@ -93,24 +93,19 @@ class RunningTurn:
 
         self._calls: list[FunctionCall] = []
         specs: list[CallSpec] = []
-        if setup.is_batched:
-            for batch in _batches(turn.requests):
-                specs.append(self._add_call(batch, [request.argument for request in batch]))
-        else:
-            for request in turn.requests:
-                specs.append(self._add_call([request], request.argument))
+        is_batched = setup.is_batched
+        for group in _group(turn.requests, is_batched):
+            call = FunctionCall(setup.name, group, self)
+            context = setup.context.copy()
+            context.run(call.enter_context)
+            argument = [request.argument for request in group] if is_batched else group[0].argument
+            self._calls.append(call)
+            specs.append(((argument,), context))
 
         setup.running.add(self._calls[0], turn.started_at)
         self._output.count_running(len(self._calls[0].requests))
         self._submission = setup.executor.submit_serial(specs, self._on_done)
         self._submission.on_wait = self._on_wait
-
-    def _add_call(self, requests: list[JobRequest], argument: Any) -> CallSpec:
-        call = FunctionCall(self._setup.name, requests, self)
-        self._calls.append(call)
-        context = self._setup.context.copy()
-        context.run(call.enter_context)
-        return (argument,), context
 
     def running_call(self) -> RunningCall | None:
         return self._calls[self._completed] if self._completed < len(self._calls) else None
@@ -221,8 +216,11 @@ class RunningTurn:
             self._slot_returned = None
 
 
-def _batches(requests: list[JobRequest]) -> list[list[JobRequest]]:
-    """Group jobs into lists, one list for each call of a function that takes batches."""
+def _group(requests: list[JobRequest], is_batched: bool) -> list[list[JobRequest]]:
+    """Group jobs into lists, one list for each call of the job function."""
+    if not is_batched:
+        return [[request] for request in requests]
+
     batch = [request for request in requests if not request.alone]
     singles = [[request] for request in requests if request.alone]
     return [batch, *singles] if batch else singles
