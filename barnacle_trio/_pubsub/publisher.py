@@ -6,8 +6,9 @@ slow join delays no receiver that is already there, even if the caller has a tim
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 from typing import Any
 
@@ -15,11 +16,13 @@ import trio
 
 from barnacle_trio._base.errors import ConnectError
 from barnacle_trio._base.formatting import shorten
+from barnacle_trio._beam.protocol import pg
 from barnacle_trio._node.node import Node
 from barnacle_trio._node.runtime import Runtime
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from barnacle_trio.etf._encode import encode_bare
 from barnacle_trio.etf._terms import Encoded
+from .bursts import Bursts
 from .notices import Notices
 from .protocol import FORWARD, SCOPE
 
@@ -65,7 +68,9 @@ class Publisher:
         self._runtime = runtime
         self._name = name
         self._group = group
+        self._group_key = pg.key_and_copy(group)[0]
         self._notices = notices
+        self.bursts = Bursts(runtime)
         self._deliver_local = deliver_local
         self._check_open = check_open
         self._early: dict[_EarlyBroadcast, None] = {}  # Oldest first.
@@ -95,13 +100,44 @@ class Publisher:
             blocked = await self._send_early(_EarlyBroadcast(topic, message))
         else:
             adapters = await self._find_adapters()
-            blocked = [adapter for adapter in adapters if not self._try_send(adapter, message)]
-            self._deliver_local(topic, term, dispatcher)
-            self._notices.record_topic(topic)
-            self._notices.record_finished_broadcast(topic)
+            blocked = self._send_now(adapters, topic, term, dispatcher)
             if not adapters:
                 await self._report_no_adapters()
+        await self._finish(blocked, topic, message)
 
+    def start_sending_to_all(
+        self, topic: str, term: Any, dispatcher: Atom
+    ) -> Callable[[], Awaitable[None]] | None:
+        """Do the part of `send_to_all` that needs no Trio task. Return the rest, if any."""
+        runtime = self._runtime
+        runtime.check_open()
+        if (
+            runtime.phase.is_draining
+            or runtime.joining.must_wait(self._early)
+            or runtime.groups.scope(SCOPE).is_discovering()
+        ):
+            return partial(self.send_to_all, topic, term, dispatcher)
+
+        adapters = self._get_adapters()
+        if blocked := self._send_now(adapters, topic, term, dispatcher):
+            return partial(self._finish, blocked, topic, (FORWARD, topic, term, dispatcher))
+        if not adapters:
+            self._warn_of_no_adapters()
+        return None
+
+    def _send_now(self, adapters: list[Pid], topic: str, term: Any, dispatcher: Atom) -> list[Pid]:
+        """Send to adapters and local subscribers. Return the adapters whose queue is full."""
+        message = FORWARD, topic, term, dispatcher
+        more = bool(adapters) and self.bursts.may_defer()
+        blocked = [adapter for adapter in adapters if not self._try_send(adapter, message, more)]
+        self._deliver_local(topic, term, dispatcher)
+        self._notices.record_topic(topic)
+        self._notices.record_finished_broadcast(topic)
+        self.bursts.record_sent()
+        return blocked
+
+    async def _finish(self, blocked: list[Pid], topic: str, message: Any) -> None:
+        """Send to the adapters whose queue was full. Without any, this is not a checkpoint."""
         if blocked:
             async with trio.open_nursery() as nursery:
                 for adapter in blocked:
@@ -110,7 +146,13 @@ class Publisher:
 
     async def _find_adapters(self) -> list[Pid]:
         """Return the adapters of other nodes. This waits up to 1 s for the join and new peers."""
-        members = await self._node.group_members(SCOPE, self._group)
+        runtime = self._runtime
+        runtime.check_open()
+        await runtime.joining.wait_briefly(runtime.groups.scope(SCOPE).wait_for_discovery)
+        return self._get_adapters()
+
+    def _get_adapters(self) -> list[Pid]:
+        members = self._runtime.groups.scope(SCOPE).counts_by_key(self._group_key)
         adapters = [member for member in members if member.node.name != self._runtime.name]
         # A new or returning adapter must learn of its loss before it gets the next broadcast.
         self._notices.record_adapters(adapters)
@@ -161,9 +203,12 @@ class Publisher:
         )
         return list(newest_first)[::-1]
 
-    def _try_send(self, adapter: Pid, message: Any) -> bool:
+    def _try_send(self, adapter: Pid, message: Any, more: bool = False) -> bool:
         try:
-            self._node.send_nowait(adapter, message)
+            if more:
+                self._runtime.messaging.send_nowait(adapter, message, more=True)
+            else:
+                self._node.send_nowait(adapter, message)
         except trio.WouldBlock:
             return False
         return True
@@ -185,7 +230,9 @@ class Publisher:
         """Raise if a drain has kept the node from meeting its peers. Otherwise, warn once."""
         if self._runtime.joining.was_interrupted:
             await self._runtime.raise_drained()
+        self._warn_of_no_adapters()
 
+    def _warn_of_no_adapters(self) -> None:
         connected = self._node.nodes.value | self._node.hidden_nodes.value
         if connected and not self._warned_no_peers:
             self._warned_no_peers = True

@@ -87,6 +87,9 @@ class Writer:
 
         self._task = TaskOnDemand(nursery, self._write_queue, f"write to {peer}")
         self._task_has_queue = False
+        # The bytes that were deferred while the task has the queue. It leaves them there, or else a
+        # deferred frame in each pass of the event loop would keep it writing them one by one.
+        self._deferred_bytes = 0
         self._drained = trio.Event()
         self._has_capacity = trio.Event()
 
@@ -176,7 +179,7 @@ class Writer:
         If no other frame follows, the frame is written after other tasks have run. If ``soon`` is
         false, it waits for `send_deferred` instead.
         """
-        if self._task_has_queue or self._closed or not self._can_defer(frame):
+        if self._closed or self._queue.bulk_bytes or not self._can_defer(frame):
             return self.try_send_frame(frame, is_tracked)
 
         self._queue.add_frame(frame)
@@ -184,10 +187,13 @@ class Writer:
             self._track_last_frame()
         if soon:
             self._task.wake()
+        elif self._task_has_queue:
+            self._deferred_bytes += len(frame)
         return True
 
     def send_deferred(self) -> None:
         """Send the frames that are still waiting to share a write with a later frame."""
+        self._deferred_bytes = 0
         if self._task_has_queue or not self._queue.frame_bytes:
             return
 
@@ -334,13 +340,14 @@ class Writer:
             self._close_connection("silent")
         else:
             self._task_has_queue = True
+            self._deferred_bytes = 0
             self._task.wake()
 
     async def _write_queue(self) -> None:
-        """Write until the queue is empty. This runs in the writer task."""
+        """Write until the queue holds only deferred frames. This runs in the writer task."""
         self._task_has_queue = not self._closed
         try:
-            while self.waiting_bytes:
+            while self.waiting_bytes > self._deferred_bytes:
                 await self._write_batch()
         except trio.BrokenResourceError, trio.ClosedResourceError:
             self._handle_write_error()
@@ -349,6 +356,7 @@ class Writer:
             self._close_connection("lost")
 
         self._task_has_queue = False
+        self._deferred_bytes = 0
         self._drained.set()
         self._drained = trio.Event()
 
@@ -358,6 +366,7 @@ class Writer:
         tracked_end = 0
         if not self._writing_bytes:
             batch = self._queue.take_batch()
+            self._deferred_bytes = 0
             chunks, self._writing_bytes, messages, frees_capacity, tracked_end = batch
             self.sent_messages += messages
             self.sent_bytes += self._writing_bytes

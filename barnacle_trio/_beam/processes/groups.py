@@ -210,10 +210,11 @@ class Scope:
 
     async def wait_for_discovery(self) -> None:
         """Wait until all peers have sent their group members, for at most `DISCOVERY_TIMEOUT`."""
-        with trio.move_on_at(self._discovery_deadline):
-            await trio.lowlevel.checkpoint()
-            while self._pending_discoveries:
-                await self._discovery_waiters.park()
+        await trio.lowlevel.checkpoint()
+        if self.is_discovering():
+            with trio.move_on_at(self._discovery_deadline):
+                while self._pending_discoveries:
+                    await self._discovery_waiters.park()
 
     # -- other nodes ------------------------------------------------------------------------------
 

@@ -114,8 +114,14 @@ class Messaging:
         if is_tracked:
             self._record_message(peer)
 
-    def send_nowait(self, dest: Dest, term: Any, is_tracked: bool = True) -> None:
-        """Implement `Node.send_nowait`."""
+    def send_nowait(
+        self, dest: Dest, term: Any, is_tracked: bool = True, *, more: bool = False
+    ) -> None:
+        """Implement `Node.send_nowait`.
+
+        ``more`` says that another message follows, so that the fast path can write them together.
+        If none does, the caller must call `Writer.send_deferred`.
+        """
         peer, target = locate_any(dest)
         if not self._signals.try_send(
             peer, control.message_to(target, self._pid, term), is_tracked

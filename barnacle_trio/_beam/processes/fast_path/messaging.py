@@ -154,11 +154,13 @@ class FastMessaging(Messaging):
             await super().send(dest, term, is_tracked)
 
     @override
-    def send_nowait(self, dest: Dest, term: Any, is_tracked: bool = True) -> None:
-        if not self._try_send(dest, term, is_tracked):
+    def send_nowait(
+        self, dest: Dest, term: Any, is_tracked: bool = True, *, more: bool = False
+    ) -> None:
+        if not self._try_send(dest, term, is_tracked, more):
             super().send_nowait(dest, term, is_tracked)
 
-    def _try_send(self, dest: Dest, term: Any, is_tracked: bool) -> bool:
+    def _try_send(self, dest: Dest, term: Any, is_tracked: bool, more: bool = False) -> bool:
         """Try to send a message with a cached frame prefix. Return False if nothing was sent."""
         try:  # A cache hit saves the call.
             route = self._routes.get(dest.wire if type(dest) is Pid else dest) or self._route(dest)
@@ -172,11 +174,16 @@ class FastMessaging(Messaging):
         flags = connection.capabilities.agreed_bits
         prefix = route.prefixes.get(flags) or route.prefix(flags)  # A cache hit saves the call.
         frame = write_frame(prefix, term, self._limits)
-        if frame is None or not connection.writer.try_send_frame(frame, is_tracked):
+        if frame is None:
             return False
-        if is_tracked:
+
+        if more:
+            is_sent = connection.writer.defer_frame(frame, is_tracked, soon=False)
+        else:
+            is_sent = connection.writer.try_send_frame(frame, is_tracked)
+        if is_sent and is_tracked:
             connection.has_unprobed_messages = True
-        return True
+        return is_sent
 
     @override
     def start_call(self, dest: Dest, request: Any) -> GenCall | None:
