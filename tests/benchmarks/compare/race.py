@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -191,13 +192,19 @@ def run_workload(workload, players, rounds, seconds):
         print_memory(workload, ours, peers)
 
 
+def find_missing(contestant):
+    """Return a module or a program that the contestant needs, and that is not installed."""
+    if contestant.program and not shutil.which(contestant.program):
+        return contestant.program
+    return next((module for module in contestant.needs if not find_spec(module)), None)
+
+
 def run(workloads, rounds, seconds):
     wanted = {name for workload in workloads for name in (*workload.ours, *workload.peers)}
     with ExitStack() as stack:
         players = {}
         for epmd_port, name in enumerate(sorted(wanted), FIRST_EPMD_PORT):
-            needs = CONTESTANTS[name].needs
-            if missing := next((module for module in needs if not find_spec(module)), None):
+            if missing := find_missing(CONTESTANTS[name]):
                 print(f"{name} is left out, because {missing} is not installed", flush=True)
             else:
                 players[name] = Player(stack, name, epmd_port)
