@@ -19,7 +19,11 @@ from tests.support.programs import require_program, skip_missing
 pytestmark = pytest.mark.real_time
 
 BATCHES = {
-    "partitions": [partial(scenarios.partition, heals=1), scenarios.one_way],
+    "partitions": [
+        partial(scenarios.partition, heals=1),
+        partial(scenarios.long_partition, nodes=4, seconds=0),
+        scenarios.one_way,
+    ],
     "bad networks": [
         partial(scenarios.lossy, seconds=20),
         scenarios.mtu_hole,

@@ -11,6 +11,7 @@ from statistics import median
 
 import trio
 
+from tests.benchmarks.compare.programs import cpu_seconds
 from tests.lab.cluster import DNS_HOST, open_cluster
 from tests.lab.name_server import DNS_FAULTS
 from tests.support.cluster_history import both_ways, choose_cut
@@ -106,6 +107,33 @@ async def partition(trial, *, heals=2, black_holes=3, nodes=3):
     trial.record("partition noticed by all, worst, s", max(noticed), 12)
     trial.record("healed to a mesh, median, s", median(healed), 1.2)
     trial.record("healed to a mesh, p95, s", sorted(healed)[int(0.95 * heals)], 2.0)
+
+
+@scenario
+async def long_partition(trial, *, nodes=25, seconds=60, heals=1):
+    """Split a larger cluster in half for a long time, and measure how soon it is a mesh again."""
+    names = list(hosts(nodes))
+    cut = both_ways(names[::2], names[1::2])
+    first, healed, cpu = [], [], []
+
+    async with trial.cluster(hosts(nodes), timeout=120) as cluster:
+        processes = [member.program.process for member in cluster.running]
+        for _ in range(heals):
+            await trio.sleep(4)  # Let every node answer its first probe.
+            with cluster.record_fault("partition", between=cut) as fault, cluster.lan.cut(*cut):
+                await cluster.wait_down(cut, 60)
+                remaining = max(0, fault.begin + seconds - cluster.history.now)
+                await trio.sleep(remaining + trial.rng.random())
+                healing_at, cpu_before = cluster.history.now, cpu_seconds(processes)
+
+            healed.append(await cluster.mesh(60) - fault.end)
+            cpu.append(cpu_seconds(processes) - cpu_before)
+            first.append(cluster.history.since(healing_at, "up")[0].at - fault.end)
+
+    trial.record("the first connection, median, s", median(first), 0.3)
+    trial.record("healed to a mesh, median, s", median(healed), 0.3)
+    trial.record("healed to a mesh, worst, s", max(healed), 0.6)
+    trial.record("CPU time of all nodes until then, median, s", median(cpu), float("inf"))
 
 
 async def notice_and_heal(trial, cluster, what, apply, pairs, whole):

@@ -2,8 +2,8 @@
 
 import math
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 
 import trio
@@ -27,6 +27,38 @@ MAX_KEPT_ATTEMPTS = 4
 MAX_CONCURRENT_ATTEMPTS = 16
 
 type Connect = Callable[[], Awaitable[trio.SocketStream]]
+
+# The waits before a further connection attempt, which `hurry_attempts` ends.
+_waits = trio.lowlevel.RunVar[set[trio.CancelScope]]("barnacle_trio.connect_waits")
+
+
+def hurry_attempts() -> None:
+    """Repeat the unanswered connection attempts of this Trio run now, because a network is back.
+
+    Otherwise, each would wait for its next SYN. Established connections are not affected.
+    """
+    for scope in _get_waits():
+        scope.cancel("the network is back")
+
+
+@contextmanager
+def until_next_attempt(seconds: float) -> Iterator[trio.CancelScope]:
+    """Like `trio.move_on_after`, but `hurry_attempts` ends the block too."""
+    waits = _get_waits()
+    with trio.move_on_after(seconds) as scope:
+        waits.add(scope)
+        try:
+            yield scope
+        finally:
+            waits.remove(scope)
+
+
+def _get_waits() -> set[trio.CancelScope]:
+    try:
+        return _waits.get()
+    except LookupError:
+        _waits.set(set())
+        return _waits.get()
 
 
 async def race(*contenders: Connect) -> trio.SocketStream:
@@ -130,12 +162,19 @@ async def _repeat_attempts(
     address: str, port: int, slots: AbstractAsyncContextManager[None], delay: float = 0.0
 ) -> trio.SocketStream:
     """After ``delay`` seconds, start an attempt, and replace it whenever it stays unanswered."""
+    was_hurried = False
     if delay:
-        await trio.sleep(delay)
+        with until_next_attempt(delay) as scope:
+            await trio.sleep_forever()
+        was_hurried = trio.current_time() < scope.deadline
+
     while True:
+        # Each barnacle of this process may hurry, and the attempt needs time for its round trip.
+        timeout = trio.move_on_after if was_hurried else until_next_attempt
         async with slots:
-            with trio.move_on_after(CONNECT_RETRY_INTERVAL):
+            with timeout(CONNECT_RETRY_INTERVAL) as scope:
                 return await _open_stream(address, port)
+        was_hurried = trio.current_time() < scope.deadline
 
 
 def _other_family_second(addresses: Sequence[str]) -> list[str]:

@@ -21,7 +21,7 @@ from barnacle_trio._base.errors import (
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.names import NodeName, make_creation
 from barnacle_trio._base.net.accepting import AcceptErrorLog, close_listener, serve_listener
-from barnacle_trio._base.net.connecting import connect_to_any, race
+from barnacle_trio._base.net.connecting import connect_to_any, race, until_next_attempt
 from barnacle_trio._base.net.dial_progress import DialStep, begin_step
 from barnacle_trio._base.net.drain_mark import is_marked_draining, mark_draining
 from barnacle_trio._base.net.sockets import (
@@ -264,7 +264,7 @@ class TcpNetwork:
             return await trio.sleep_forever()
 
         async def use_current_port() -> trio.SocketStream:
-            with trio.move_on_after(CACHED_PORT_HEAD_START):
+            with until_next_attempt(CACHED_PORT_HEAD_START):
                 await has_failed.wait()
             stream, port = await self._look_up_and_connect(name, addresses)
             looked_up_ports[stream] = port

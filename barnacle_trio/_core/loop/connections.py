@@ -124,6 +124,8 @@ class Connections:
             self._add_node(name)
         self._overview.up(name, creation=creation, hidden=hidden)
         self.dials.record_connection(name)
+        if not was_connected:
+            self.dials.hurry_after_return(name)
 
     def _add_node(self, name: NodeName) -> None:
         if name not in self.nodes.value:

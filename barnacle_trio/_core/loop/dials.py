@@ -17,6 +17,7 @@ from barnacle_trio._base.errors import (
 from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._base.logs import ALSO_AN_EVENT, CrashLimiter, LogLimiter
 from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.net.connecting import hurry_attempts
 from barnacle_trio._base.user_code import log_cleanup_errors
 from barnacle_trio._core.strategy import EXPECTED_ERRORS
 from barnacle_trio._core.transport import ExtendedTransport, supports
@@ -124,6 +125,12 @@ class DialTasks:
         """Make the first dials due now, which the plan delays in a large cluster."""
         self.wake()
         self._plan.hurry_first_dials(trio.current_time())
+
+    def hurry_after_return(self, name: NodeName) -> None:
+        """Take a new connection as a sign that a partition has ended. This cancels no dial."""
+        if self._plan.hurry_after_return(name, trio.current_time()):
+            hurry_attempts()
+            self.wake()
 
     def record_connection(self, name: NodeName) -> None:
         """Record that a peer is up. The transport reports this before the dial returns."""

@@ -252,6 +252,11 @@ class PeerRecord:
     state: PeerState = "connecting"  # a summary of the parts, for the status
     since: float = 0.0
 
+    @property
+    def silent_since(self) -> float | None:
+        """When the peer was lost, if its host has not responded during the latest outage."""
+        return self.connection.lost_at if self.dials.silent else None
+
     def update_state(self, now: float, *, dialling: bool) -> None:
         state: PeerState = "backing_off"
         if self.connection.is_up:

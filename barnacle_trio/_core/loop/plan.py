@@ -47,6 +47,12 @@ BURST_THRESHOLD = 16
 DIAL_DELAY_PER_PEER = 0.02  # seconds for each absent peer
 MAX_DIAL_DELAY = 2.0  # seconds
 
+# Peers that fell silent within this many seconds of each other may be behind the same partition.
+SAME_OUTAGE_WINDOW = 30.0
+# The return of one hurries the dials of the others, but only once in this many seconds, since they
+# may be dead.
+HURRY_INTERVAL = 10.0
+
 
 class DiscoveryEffects(NamedTuple):
     """The changes that a discovery result caused in the `Plan`."""
@@ -110,6 +116,7 @@ class Plan:
         self._connected_count = 0
         self._peak_absent_count = 0  # the `absent_count` behind the longest current backoff
         self.dials_delayed_until = -math.inf  # see `BURST_THRESHOLD`
+        self._hurried_at = -math.inf  # see `HURRY_INTERVAL`
 
         self._queue = DialQueue(self._peers, options.max_dials)
         self.pruner = Pruner(self._peers, options, prune_answers, self._must_stay)
@@ -412,6 +419,26 @@ class Plan:
     def hurry_first_dials(self, now: float) -> None:
         for name in self.untried(now):
             self._dial_now(self._peers[name], now)
+
+    def hurry_after_return(self, name: NodeName, now: float) -> bool:
+        """Dial the peers that fell silent together with one that has just connected.
+
+        Return whether there are any, including the ones that are already being dialled.
+        """
+        lost_at = self._peers[name].silent_since if name in self._peers else None
+        if lost_at is None or now - self._hurried_at < HURRY_INTERVAL:
+            return False
+
+        others = [
+            peer
+            for peer in self._absent(now)
+            if peer.silent_since is not None and not peer.dials.quarantined
+            if abs(peer.silent_since - lost_at) <= SAME_OUTAGE_WINDOW
+        ]
+        for peer in others:
+            self._hurried_at = now
+            self._dial_now(peer, now)
+        return bool(others)
 
     def take_dials(
         self, now: float, *, limit: float = math.inf, overdue_before: float = -math.inf

@@ -177,3 +177,20 @@ async def test_stale_port_is_replaced_in_the_same_dial(
             await node.disconnect(PEER)
             await trio.sleep(10)
             assert await time_dial(node) == 3 * round_trip, "the new port is cached"
+
+
+@pytest.mark.parametrize("seconds", [0.1, 0.6, 3.1])
+async def test_hurried_dial_does_not_wait_for_its_next_syn(seconds, link, autojump_clock, nursery):
+    async def heal():
+        await trio.sleep(seconds)
+        link.dropped_ports.clear()
+        for _ in range(5):  # As several barnacles do. The attempt must survive that.
+            connecting.hurry_attempts()
+            await trio.sleep(0.03)
+
+    link.round_trip = 0.05
+    async with link.open_peer(), link.open_dialler(FixedPort(link.node_port)) as node:
+        link.dropped_ports = {link.node_port}
+        nursery.start_soon(heal)
+        assert await time_dial(node) == seconds + 3 * link.round_trip
+    assert link.connections == [link.node_port]
