@@ -253,6 +253,7 @@ class Connection:
         This sends any deferred frames and a tick if one is due, and reacts to packet loss. The
         caller must handle the other actions: probing the peer, or closing the connection.
         """
+        self.fragments.last_binary = None
         writer = self.writer
         writer.send_deferred()
         if self._retransmission_cap is not None:
@@ -362,6 +363,9 @@ class Connection:
                 if frame[:2] != CONTINUATION_PREFIX:
                     self.received_messages += 1
                 receiver.on_frame(self, frame)
+
+        if self.is_local:
+            self.fragments.last_binary = None  # No `check` would release it.
 
         missing = self._frames.partial
         if self.fragments:

@@ -30,6 +30,8 @@ MAX_UNFINISHED = 10_000
 MAX_UNFINISHED_BYTES = 256 * 1024 * 1024
 # The same limit as a multiple of the maximum message size. The greater of the two limits applies.
 MAX_UNFINISHED_SHARE = 4
+# The limit for `Reassembly.last_binary`. glibc never keeps a larger block for reuse.
+MAX_HELD_BYTES = 32 * 1024 * 1024
 
 _VERSION = 131
 _FIRST_FRAGMENT = 0x45
@@ -94,6 +96,10 @@ class Reassembly:
 
     If a fragment makes its message too large, or makes all incomplete messages together too large,
     that message is dropped. The connection stays open, because all processes of the peer share it.
+
+    ``last_binary`` keeps the large binary of the last message alive, until the next message starts
+    or the owner clears it. Otherwise, a caller frees its argument and its result together, glibc
+    returns so much free memory to the kernel, and the next call pays a fault for each page.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -101,6 +107,7 @@ class Reassembly:
         self._capacity = max(MAX_UNFINISHED_BYTES, MAX_UNFINISHED_SHARE * limits.max_bytes)
         self._unfinished: dict[int, _PartialMessage] = {}
         self._buffered_bytes = 0
+        self.last_binary: bytes | None = None
 
     def __len__(self) -> int:
         return len(self._unfinished)
@@ -108,6 +115,7 @@ class Reassembly:
     def clear(self) -> None:
         """Discard all incomplete messages."""
         self._unfinished.clear()
+        self.last_binary = None
         self._buffered_bytes = 0
 
     def feed(self, body: bytes | memoryview) -> tuple[Message, int] | None:
@@ -143,6 +151,8 @@ class Reassembly:
 
         self._unfinished.pop(sequence, None)
         self._buffered_bytes -= message.size
+        if message.size <= MAX_HELD_BYTES:
+            self.last_binary = message.binary
         return message.decode(self._limits), message.size
 
     def _start_message(self, body: bytes, sequence: int, fragment_count: int) -> _PartialMessage:
@@ -162,6 +172,7 @@ class Reassembly:
 
         # Only one message at a time may occupy memory for data that the peer has merely announced.
         max_preallocated = 0 if self._unfinished else self._limits.max_bytes
+        self.last_binary = None  # The new buffer can take its place.
         message = _PartialMessage(body, control.end, max_preallocated)
         if control.form is None:
             message.drop_payload("unknown control message")
@@ -213,6 +224,11 @@ class _PartialMessage:
     @property
     def payload_size(self) -> int:
         return self.size - len(self._control)
+
+    @property
+    def binary(self) -> bytes | None:
+        """The contents of the large binary, if there is one. This makes no copy."""
+        return None if self._binary is None else self._binary.getvalue()
 
     def add(self, body: bytes | memoryview, offset: int) -> int:
         """Append ``body[offset:]`` to the payload, and return the number of bytes stored."""

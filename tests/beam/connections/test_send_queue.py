@@ -454,3 +454,11 @@ def test_replies_to_two_callers_are_unordered():
     assert not lanes.add(parties(answers[0]), large)
     assert lanes.would_block(parties(answers[0]))
     assert not lanes.would_block(parties(answers[1]))
+
+
+async def test_idle_connection_holds_no_large_binary():
+    async with open_pair(streams=sockets()) as (connection, stream), stream:
+        deque(map(connection.fragments.feed, split_into_fragments(message(bytes(MIB)))))
+        assert connection.fragments.last_binary is not None
+        connection.check()
+        assert connection.fragments.last_binary is None

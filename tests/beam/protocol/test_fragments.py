@@ -303,3 +303,20 @@ def test_order_is_kept_per_pair(rng):
         finish_any()
     assert received == sent
     assert not len(lanes)
+
+
+def test_last_binary_is_held_until_the_next_message_starts():
+    reassembly = Reassembly(LIMITS)
+    first, *others = frames(bytes(200_000))
+    *_, (message, _size) = map(reassembly.feed, [first, *others])
+    assert reassembly.last_binary is message.payload
+
+    reassembly.feed(first)
+    assert reassembly.last_binary is None
+
+
+def test_huge_binary_is_not_held(monkeypatch):
+    monkeypatch.setattr(fragments, "MAX_HELD_BYTES", 100_000)
+    reassembly = Reassembly(LIMITS)
+    deque(map(reassembly.feed, frames(bytes(200_000))))
+    assert reassembly.last_binary is None
