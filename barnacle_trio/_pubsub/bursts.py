@@ -4,13 +4,15 @@ Each broadcast still yields to other tasks, so that the subscribers on this node
 why the `Writer` does not see a burst itself.
 """
 
+from collections.abc import Iterable
 from time import perf_counter
 from typing import Final
 
 import trio
 
+from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.soon import current_soon
-from barnacle_trio._node.runtime import Runtime
+from barnacle_trio._beam.connections.connection import Connection
 
 # A burst ends if no broadcast begins within this many seconds after the previous one.
 MAX_GAP: Final = 100e-6
@@ -24,8 +26,10 @@ DIRECT_BROADCASTS: Final = 16
 class Bursts:
     """Decides whether a broadcast may wait for the next one, and writes it if none follows."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(self, peers: Iterable[Connection], phase: Phase, nursery: trio.Nursery) -> None:
+        self._peers = peers
+        self._phase = phase
+        self._nursery = nursery
         self._soon = current_soon()
         self._length = 0  # the number of broadcasts in the current burst
         self._ends_at = 0.0
@@ -43,7 +47,7 @@ class Bursts:
         now = perf_counter()
         if self._length < DIRECT_BROADCASTS or now >= self._ends_at:
             return False
-        if self._runtime.phase.is_draining or self._runtime.phase.is_closed:
+        if self._phase.is_draining or self._phase.is_closed:
             return False
 
         if self._write_at is None:
@@ -61,10 +65,10 @@ class Bursts:
     def _check_soon(self) -> None:
         # This polls, since the timers of an event loop are ten times as coarse as `MAX_GAP`.
         if not self._soon.try_call(self._check):
-            self._runtime.nursery.start_soon(self._write_when_due, name="write a burst")
+            self._nursery.start_soon(self._write_when_due, name="write a burst")
 
     def _check(self) -> None:
-        if self._runtime.phase.is_closed or self._is_write_due():
+        if self._phase.is_closed or self._is_write_due():
             self._write()
         else:
             self._check_soon()
@@ -78,5 +82,5 @@ class Bursts:
 
     def _write(self) -> None:
         self._write_at = None
-        for connection in tuple(self._runtime.peers):
+        for connection in tuple(self._peers):
             connection.writer.send_deferred()

@@ -70,7 +70,7 @@ class Publisher:
         self._group = group
         self._group_key = pg.key_and_copy(group)[0]
         self._notices = notices
-        self.bursts = Bursts(runtime)
+        self.bursts = Bursts(runtime.peers, runtime.phase, runtime.nursery)
         self._deliver_local = deliver_local
         self._check_open = check_open
         self._early: dict[_EarlyBroadcast, None] = {}  # Oldest first.
