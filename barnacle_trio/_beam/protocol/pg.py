@@ -5,6 +5,7 @@ crashes on any other message, so send only those that `discover`, `sync`, `join`
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -107,10 +108,23 @@ def key_and_copy(group: Any) -> tuple[Key, Any]:
 
     Raises `EncodeError` if the name cannot be sent to other nodes.
     """
+    parts = group if type(group) is tuple else (group,)
+    if len(parts) <= _MAX_CACHED_ATOMS and all(type(part) is Atom for part in parts):
+        return _cached_round_trip(group)
+    return _round_trip(group)
+
+
+def _round_trip(group: Any) -> tuple[Key, Any]:
     # Wrap the name in a sync message, so that the nesting limit applies as it does when sending.
     message = decode(encode(sync(_PLACEHOLDER_PID, [(group, [_PLACEHOLDER_PID])])))
     _gen_cast, (_sync, _scope, [(term, _members)]) = message
     return canonical(term), term
+
+
+# Streams and `Node.run_all` look up their groups in each call. These names have only atoms. Other
+# names may be mutable, or equal in Python but not in Erlang, like 1 and 1.0.
+_MAX_CACHED_ATOMS = 3
+_cached_round_trip = lru_cache(maxsize=256)(_round_trip)
 
 
 def name_of(key: Key) -> Any:
