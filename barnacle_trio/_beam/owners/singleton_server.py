@@ -14,7 +14,8 @@ from barnacle_trio._beam.processes.mailbox import Process
 from barnacle_trio.etf import Atom
 from .candidates import Candidate, create_candidate, singleton_label
 from .names import GlobalNames
-from .singletons import NAME_CHECK_INTERVAL, Singletons
+from .singleton_jobs import NAME_CHECK_INTERVAL
+from .singletons import Singletons
 
 # Seconds between attempts to register a server's name while its previous process still has it.
 SERVER_NAME_RETRY_DELAY = 0.1
