@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import trio
 
 from barnacle_trio._base.callables import function_name, is_async, redacted_repr
+from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice
 from barnacle_trio._base.workarounds.mock_clock import follow_real_time
 from barnacle_trio._execution.executor import Executor
 from barnacle_trio._execution.executors import Executors
@@ -91,8 +92,13 @@ class BlockRunner:
         return self._hold_plain(life)
 
     async def _hold_async(self, life: Life, open_key: Callable[[Any], Any]) -> None:
-        async with open_key(life.key) as state:
-            await _stay_open(life, state, self._new_event())
+        try:
+            async with open_key(life.key) as state:
+                await _stay_open(life, state, self._new_event())
+        except Exception as error:
+            if trio.lowlevel.in_trio_task():
+                add_asyncio_advice(error, in_worker=True)
+            raise
 
     async def _hold_plain(self, life: Life) -> Failure | None:
         block = _PlainBlock(self.name, partial(self._open_key, life.key), self._around)
