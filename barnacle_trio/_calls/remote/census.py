@@ -7,7 +7,7 @@ of the workers that this node has never met. So nodes tell each other what they 
 import logging
 from collections.abc import Collection, Container
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from barnacle_trio._base.anonymous_names import is_client_name
 from barnacle_trio._base.containers import BoundedDict
@@ -15,13 +15,10 @@ from barnacle_trio._base.errors import ConnectError, ProcessDown
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import Connection
-from barnacle_trio._beam.connections.peers import MAX_REMEMBERED_PEERS, PeerTable, Settings
-from barnacle_trio._beam.owners.cluster import ClusterServices
-from barnacle_trio._beam.processes.groups import Groups
-from barnacle_trio._beam.processes.messaging import Messaging
-from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.connections.peers import MAX_REMEMBERED_PEERS
 from barnacle_trio._beam.protocol import pg
 from barnacle_trio._beam.protocol.control import GEN_CALL, reply_to
+from barnacle_trio._calls.host import NodeParts
 from barnacle_trio._calls.jobs.protocol import SCOPE, cordoned_group
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio.etf import Atom, Pid
@@ -34,18 +31,6 @@ MAX_NAMES: Final = 1000  # In one list of a request or a reply. The excess is ig
 MAX_REMEMBERED_GROUPS: Final = 2000
 
 
-class Host(Protocol):
-    """The parts of `Runtime` that a census uses."""
-
-    name: NodeName
-    peers: PeerTable
-    processes: Processes
-    groups: Groups
-    messaging: Messaging
-    settings: Settings
-    cluster: ClusterServices
-
-
 class Report(NamedTuple):
     """What a peer knows about the workers of one function."""
 
@@ -53,7 +38,7 @@ class Report(NamedTuple):
     others: frozenset[NodeName] = frozenset()  # Of the nodes in question, these are not workers.
 
 
-def workers_in(host: Host, *groups: Any) -> set[NodeName]:
+def workers_in(host: NodeParts, *groups: Any) -> set[NodeName]:
     """Return the nodes, including this one, that serve in any group and are not draining."""
     scope = host.groups.scope(SCOPE)
     # A draining worker stays in its function's groups, because it still takes its own node's calls.
@@ -74,7 +59,7 @@ class Census:
     It must subscribe to the changes of peers before the groups do, which then forget the peer.
     """
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: NodeParts) -> None:
         self.log = RateLimitedLogger(logger)  # All calls of the node share it.
         self._host = host
         self._connections: dict[NodeName, Connection] = {}

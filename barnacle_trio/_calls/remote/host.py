@@ -4,22 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-import trio
-
-from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.connections.peers import PeerTable, Settings
-from barnacle_trio._beam.owners.cluster import ClusterServices
 from barnacle_trio._beam.processes.exposed import Exposed
-from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.mailbox import Mailbox
-from barnacle_trio._beam.processes.messaging import Messaging
-from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.processes.signals import Dest
+from barnacle_trio._calls.host import NodeParts
 from barnacle_trio._calls.jobs.protocol import Level
 from barnacle_trio._calls.jobs.submitter import Submitter
 from barnacle_trio._calls.streams.reader import StreamReader
-from barnacle_trio._core.loop.joining import Joining
-from barnacle_trio._execution.executors import Executors
 from barnacle_trio._status.tracker import Overview
 from barnacle_trio.etf import Reference
 from .census import Census
@@ -29,27 +20,16 @@ if TYPE_CHECKING:
     from barnacle_trio._calls.shards.service import ShardService
 
 
-class Host(Protocol):
+class Host(NodeParts, Protocol):
     """The parts of `Runtime` that this package uses."""
 
-    name: NodeName
-    nursery: trio.Nursery
-    joining: Joining
-    peers: PeerTable
-    processes: Processes
-    groups: Groups
-    messaging: Messaging
-    executors: Executors
     exposed: Exposed
-    settings: Settings
     overview: Overview
-    cluster: ClusterServices
     census: Census
     shard_owners: dict[str, ShardOwner]
 
     @property
     def shards(self) -> ShardService: ...
-    def check_open(self) -> None: ...
     async def connect_peer(self, name: str) -> None: ...
     def create_submitter(self, name: str, level: Level, **options: Any) -> Submitter: ...
     def create_stream_reader(

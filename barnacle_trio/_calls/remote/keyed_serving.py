@@ -15,7 +15,7 @@ from barnacle_trio._calls.jobs.job import take_result
 from barnacle_trio._calls.jobs.worker import JobWorker
 from barnacle_trio._calls.shards import submitter as _submitter  # noqa: F401 - a peer can cause its use
 from barnacle_trio._calls.shards.declaration import Shards
-from barnacle_trio._calls.shards.holders import Holders, holders_of
+from barnacle_trio._calls.shards.holders import holders_of
 from barnacle_trio._calls.shards.introductions import Introductions
 from barnacle_trio._calls.shards.pins import Pins
 from barnacle_trio._calls.shards.protocol import FORWARDED, Address
@@ -35,7 +35,6 @@ class KeyedServing:
     def __init__(self, host: Host, caller: Caller) -> None:
         self._host = host
         self._caller = caller
-        self._holders = Holders()
         self._introductions = Introductions(host.name, host.peers, host.connect_peer, host.nursery)
 
     def worker_factory(
@@ -54,7 +53,6 @@ class KeyedServing:
             shards_name=shards.name,
             is_stream=streams is not None,
             owner=self._host.shard_owners[shards.name],
-            holders=self._holders,
             introductions=self._introductions,
             load_key=definition.signature.load_first,
             declare=definition.exceptions.declare,

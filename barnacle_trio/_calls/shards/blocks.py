@@ -139,6 +139,7 @@ class BlockTable:
         self._listing = listing
         self._shards = shards
         self._context = copy_context()
+        self._clock = trio.lowlevel.current_clock()
         self._has_leaked_nursery = False
 
         self._listed: KeysByShard = listing.fixed
@@ -241,15 +242,21 @@ class BlockTable:
 
     # -- Idle keys ---------------------------------------------------------------------------------
 
+    def use_if_open(self, key: Any) -> bool:
+        """Return whether a key is open. If so, it is not idle any more."""
+        block = self.blocks.get(key)
+        if block is None:
+            return False
+        self._idle.pop(block, None)
+        return block.is_open
+
     def mark_busy(self, block: Block) -> None:
         self._idle.pop(block, None)
 
     def mark_idle(self, block: Block) -> None:
         """Start the idle time of a key that has no call or stream any more."""
-        if block.is_open and not self._is_listed(block.shard.index, block.key):
-            self._idle[block] = closes_at = trio.current_time() + IDLE_TIMEOUT
-            if len(self._idle) == 1:
-                self._wake_at(closes_at)
+        if block.is_open and not (self._listed and self._is_listed(block.shard.index, block.key)):
+            self._idle[block] = self._clock.current_time() + IDLE_TIMEOUT
 
     def _close_if_unpinned(self, block: Block) -> None:
         del self._idle[block]
@@ -370,7 +377,8 @@ class BlockTable:
                 if self._next_event() > now:
                     break
 
-            with trio.move_on_at(self._next_event()) as self._timer:
+            # A key that becomes idle meanwhile ends later than that, and so need not wake this.
+            with trio.move_on_at(min(self._next_event(), now + IDLE_TIMEOUT)) as self._timer:
                 await trio.sleep_forever()
 
     def _next_idle_end(self) -> float:

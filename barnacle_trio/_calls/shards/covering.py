@@ -9,15 +9,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import reduce
 from operator import or_
-from typing import Final, Protocol
+from typing import Final
 
 import trio
 
 from barnacle_trio._base.errors import ConnectError, ProcessDown
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.processes.messaging import Messaging
-from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._beam.protocol import control
+from barnacle_trio._calls.host import NodeParts
 from barnacle_trio.etf import Atom
 from .keys import SHARD_COUNT
 
@@ -36,13 +35,6 @@ MIN_RETRY_DELAY: Final = 0.01
 MAX_RETRY_DELAY: Final = 0.25
 
 
-class Host(Protocol):
-    """The parts of `Runtime` that pins use."""
-
-    processes: Processes
-    messaging: Messaging
-
-
 def service_name(function: str) -> Atom:
     """Return the registered name of the process that pins shards for a function."""
     return Atom(f"remote-pins:{function}")
@@ -56,7 +48,7 @@ class Cover:
       masks: the shards that each worker has pinned in that attempt, as the bits of an integer.
     """
 
-    def __init__(self, host: Host, function: str, shards: str, depth: int = 0) -> None:
+    def __init__(self, host: NodeParts, function: str, shards: str, depth: int = 0) -> None:
         self._host = host
         self._service = service_name(function)
         self._shards = shards

@@ -8,7 +8,7 @@ it. That matters because a task can outlive the call that has started it.
 
 import itertools
 import os
-from collections.abc import Hashable, Iterable
+from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -42,24 +42,7 @@ def pass_on(request: dict[Any, Any], token: bytes) -> None:
     request[_CONTEXT] = tokens | context | tokens if type(context) is dict else tokens
 
 
-class Holders:
-    """The calls that hold keys on one node."""
-
-    def __init__(self) -> None:
-        self._prefix = os.urandom(6).hex().encode()
-        self._numbers = itertools.count()
-        self._keys: dict[bytes, Hashable] = {}
-
-    def add(self, key: Hashable, request: dict[Any, Any]) -> bytes:
-        """Register the call of ``request`` as a holder of ``key``, and return its token."""
-        token = b"%b%x" % (self._prefix, next(self._numbers))
-        self._keys[token] = key
-        pass_on(request, token)
-        return token
-
-    def remove(self, token: bytes) -> None:
-        self._keys.pop(token, None)
-
-    def is_held(self, key: Hashable, holders: Iterable[bytes]) -> bool:
-        """Return whether one of the calls in ``holders`` still holds ``key``."""
-        return any(self._keys.get(token) == key for token in holders)
+def new_tokens() -> Iterator[bytes]:
+    """Return an endless series of tokens that no other series has."""
+    template = os.urandom(6).hex().encode() + b"%x"
+    return map(template.__mod__, itertools.count())

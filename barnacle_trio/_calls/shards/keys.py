@@ -10,7 +10,7 @@ from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._conversion.api import ConversionError, converter_for
 from barnacle_trio._conversion.hints import is_subclass, name_of, unwrap
 from barnacle_trio.etf import Atom, EncodeError
-from barnacle_trio.etf._encode import canonical
+from barnacle_trio.etf._encode import canonical, encode_bare
 
 SHARD_COUNT: Final = 1024
 MAX_KEY_BYTES: Final = 1024  # of a key's encoding
@@ -89,7 +89,8 @@ def describe_key(key: object) -> str:
 
 def _encode(term: Any) -> bytes:
     try:
-        encoded = canonical(term)
+        # A binary has only one encoding, and `canonical` is slow if that looks like a map's.
+        encoded = bytes(encode_bare(term)) if type(term) is bytes else canonical(term)
     except EncodeError:  # It exceeds even the limit of a message.
         raise _size_error("far more") from None
     if len(encoded) > MAX_KEY_BYTES:

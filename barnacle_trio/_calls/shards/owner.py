@@ -9,19 +9,14 @@ from contextvars import Context
 from heapq import nsmallest
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import Any
 
 import trio
 
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.connections.peers import PeerTable
-from barnacle_trio._beam.owners.cluster import ClusterServices
-from barnacle_trio._beam.processes.groups import Groups
-from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._calls.host import NodeParts
 from barnacle_trio._calls.jobs.protocol import SCOPE
-from barnacle_trio._core.loop.joining import Joining
-from barnacle_trio._execution.executors import Executors
 from barnacle_trio.etf import Atom
 from .blocks import BlockTable
 from .declaration import Shards
@@ -42,21 +37,6 @@ DETOUR_INTERVAL = 2.0
 SLOW_ENTRY_SECONDS = 1.0  # The status names a key that has been opening for this long.
 
 
-class Host(Protocol):
-    """The parts of `Runtime` that an owner uses."""
-
-    name: NodeName
-    nursery: trio.Nursery
-    joining: Joining
-    peers: PeerTable
-    processes: Processes
-    groups: Groups
-    executors: Executors
-    cluster: ClusterServices
-
-    def check_open(self) -> None: ...
-
-
 class ShardOwner:
     """The shards of one `Shards` on one node. All servers of these shards there share it.
 
@@ -68,7 +48,7 @@ class ShardOwner:
       release_callbacks: called whenever `holds_shards` has become false.
     """
 
-    def __init__(self, shards: Shards[Any], view: ShardView, host: Host) -> None:
+    def __init__(self, shards: Shards[Any], view: ShardView, host: NodeParts) -> None:
         self.shards = shards
         self.view = view
         self.concurrency = shards.concurrency
@@ -155,6 +135,11 @@ class ShardOwner:
         else:
             ticket.shard = self.shards._keys.shard_of(key)
         self.by_index[ticket.shard].admit(ticket)
+
+    def is_held_by_caller(self, ticket: Ticket) -> bool:
+        """Return whether a call's key is held by one of the calls that wait for it."""
+        shard = self.by_index[self.shards._keys.shard_of(ticket.key)]
+        return any(running.token in ticket.callers for running in shard.running_tickets(ticket.key))
 
     def release(self, ticket: Ticket) -> None:
         """Withdraw a call that waits, or report that its code has ended. Repeats do nothing."""

@@ -12,6 +12,7 @@ import trio
 from barnacle_trio._base.background import open_background
 from barnacle_trio._base.callables import accepts_one_argument, function_name, redacted_repr
 from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._calls.host import NodeParts
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._execution.failure_log import FailureLog, cleanup_log
 from .blocks import BlockTable
@@ -19,7 +20,7 @@ from .declaration import Shards
 from .failures import KeyFailures
 from .listing import Listing
 from .open_keys import OpenKeys
-from .owner import Host, ShardOwner
+from .owner import ShardOwner
 from .runners import Around, BlockRunner, KeysRunner, Place, Runner, TaskRunner
 from .tickets import current_owners
 from .view import ShardView
@@ -36,7 +37,7 @@ class ShardService:
       owners: where to list the owner of each `Shards`, by name, while it has a server.
     """
 
-    def __init__(self, host: Host, owners: dict[str, ShardOwner]) -> None:
+    def __init__(self, host: NodeParts, owners: dict[str, ShardOwner]) -> None:
         self._host = host
         self._owners = owners
         self._views: dict[str, ShardView] = {}

@@ -66,6 +66,8 @@ class Shard:
 
         self._worker = worker
         self._waiting: OrderedDict[Ticket, None] = OrderedDict()
+        # A key that is in use is in one of these two. Most have one running call, and no queue.
+        self._lone_calls: dict[Any, Ticket] = {}
         self._queues: dict[Any, KeyQueue] = {}
         self._running: dict[Ticket, None] = {}
         self._admits_all_nested = False
@@ -88,7 +90,12 @@ class Shard:
         return any(self.index in pin.shards for pin in self._worker.pins)
 
     def is_in_use(self, key: Any) -> bool:
-        return key in self._queues
+        return key in self._lone_calls or key in self._queues
+
+    def running_tickets(self, key: Any) -> Iterable[Ticket]:
+        if key in self._lone_calls:
+            return (self._lone_calls[key],)
+        return self._queues[key].running if key in self._queues else ()
 
     def blocking_keys(self) -> list[Any]:
         """Return keys whose code a hand-over is waiting for."""
@@ -100,23 +107,38 @@ class Shard:
     # -- Admission ---------------------------------------------------------------------------------
 
     def admit(self, ticket: Ticket) -> None:
+        key = ticket.key
+        if self.stage is Stage.SERVING and key not in self._lone_calls and key not in self._queues:
+            table = self._worker.call_table
+            if table is None or table.use_if_open(key):
+                self._lone_calls[key] = ticket
+                self._running[ticket] = None
+                ticket.on_admit()
+                return
+
         if self.stage is Stage.SERVING or self._admits_nested(ticket):
-            queue = self._queues.get(ticket.key)
+            queue = self._queues.get(key)
             if queue is None:
-                queue = self._queues[ticket.key] = KeyQueue(self._worker.concurrency)
+                running = self._lone_calls.pop(key, None)
+                queue = self._queues[key] = KeyQueue(self._worker.concurrency, running)
             queue.add(ticket)
-            self._advance(ticket.key, queue)
+            self._advance(key, queue)
         elif self.is_held or not self._worker.redirect(self, ticket):
             self._waiting[ticket] = None
 
     def release(self, ticket: Ticket) -> None:
+        key = ticket.key
         self._running.pop(ticket, None)
-        if not self.is_serving:
+        if self.stage is not Stage.SERVING:
             self._waiting.pop(ticket, None)
             self.wake()
-        if (queue := self._queues.get(ticket.key)) is not None:
+
+        if self._lone_calls.get(key) is ticket:
+            del self._lone_calls[key]
+            self._on_unused(key)
+        elif (queue := self._queues.get(key)) is not None:
             queue.remove(ticket)
-            self._advance(ticket.key, queue)
+            self._advance(key, queue)
 
     def readmit_waiting(self) -> None:
         """Decide again about the tickets that wait for the shard."""
@@ -160,21 +182,23 @@ class Shard:
 
         if not queue.running and not queue.has_waiting:
             del self._queues[key]
-            table = self._worker.call_table
-            if table is not None and (block := table.blocks.get(key)) is not None:
-                if self.stage is Stage.CLOSING:
-                    block.close()
-                else:
-                    table.mark_idle(block)
+            self._on_unused(key)
+
+    def _on_unused(self, key: Any) -> None:
+        table = self._worker.call_table
+        if table is not None and (block := table.blocks.get(key)) is not None:
+            if self.stage is Stage.CLOSING:
+                block.close()
+            else:
+                table.mark_idle(block)
 
     def _is_open(self, key: Any, queue: KeyQueue) -> bool:
         """Return whether a key's calls can run. If the key has no block, start to open it."""
         table = self._worker.call_table
-        if table is None:
+        if table is None or table.use_if_open(key):
             return True
-        if (block := table.blocks.get(key)) is not None:
-            table.mark_busy(block)
-            return block.is_open
+        if key in table.blocks:
+            return False
 
         # A call that still runs may have the state of the previous block.
         while queue.has_waiting and not queue.running:
@@ -212,11 +236,10 @@ class Shard:
     def block_broke(self, block: Block) -> None:
         """Cancel whatever uses the state of a block that ends without being asked to."""
         if block.table.serves_calls:
-            queue = self._queues.get(block.key)
             # A loss of the lock ends blocks too, perhaps before the shard's task has run. But it
             # has already woken that task.
             reason = KEY_FAILED if self._parked and not block.is_closing else KEY_MOVED
-            self._cancel(queue.running if queue else {}, reason)
+            self._cancel(self.running_tickets(block.key), reason)
             self._break_pins(reason)
 
     def block_ended(self, block: Block, entry_failure: Failure | None) -> None:

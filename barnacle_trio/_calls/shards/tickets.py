@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
@@ -28,14 +28,18 @@ class Ticket(ABC):
 
     Args:
       key: the key, as the function receives it.
-      callers: a token of each call by key that waits for this one.
+      token: stands for this call in the ``callers`` of its nested calls; see `holders.py`.
+      callers: the token of each call by key that waits for this one.
       is_stream: whether to take no turn of the key, and to hold up no hand-over.
     """
 
-    __slots__ = ("callers", "is_cancelled", "is_stream", "key", "shard")
+    __slots__ = ("callers", "is_cancelled", "is_stream", "key", "shard", "token")
 
-    def __init__(self, key: Any, callers: tuple[bytes, ...] = (), is_stream: bool = False) -> None:
+    def __init__(
+        self, key: Any, token: bytes = b"", callers: Sequence[bytes] = (), is_stream: bool = False
+    ) -> None:
         self.key = key
+        self.token = token
         self.callers = callers
         self.is_stream = is_stream
         # The owner sets these two.

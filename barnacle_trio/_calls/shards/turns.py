@@ -6,7 +6,7 @@ from .tickets import Ticket
 
 
 class KeyQueue:
-    """The tickets of one key in a shard that this node holds. It exists only while there are any.
+    """The tickets of one key in a shard that this node holds. It exists only once one has to queue.
 
     Attributes:
       calls: the calls that wait, in order.
@@ -16,12 +16,15 @@ class KeyQueue:
 
     __slots__ = ("_free_turns", "calls", "is_advancing", "running", "streams")
 
-    def __init__(self, concurrency: int) -> None:
+    def __init__(self, concurrency: int, running: Ticket | None) -> None:
         self.calls: OrderedDict[Ticket, None] = OrderedDict()
         self.streams: OrderedDict[Ticket, None] = OrderedDict()
         self.running: dict[Ticket, None] = {}
         self.is_advancing = False  # A callback of a ticket may add or remove others.
         self._free_turns = concurrency
+        if running is not None:
+            self.add(running)
+            self.start_next()
 
     @property
     def has_waiting(self) -> bool:

@@ -31,7 +31,7 @@ from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio._execution.thread_pool import DedicatedThread
 from barnacle_trio.etf import Atom, Pid, encode
-from .holders import Holders, holders_of
+from .holders import OWN_TOKEN, holders_of, new_tokens
 from .introductions import Introductions
 from .owner import ShardOwner
 from .protocol import (
@@ -62,7 +62,6 @@ class KeyedFunction:
     shards_name: str
     is_stream: bool
     owner: ShardOwner
-    holders: Holders
     introductions: Introductions
     load_key: Callable[[Any], Any]  # Returns the key of a request, or raises.
     declare: Callable[[Exception], Exception]  # Prepares an exception that ``raises`` may list.
@@ -72,16 +71,17 @@ class KeyedFunction:
 class _JobTicket(Ticket):
     """The ticket of a job. A decision can come in the middle of scheduling, so it is deferred."""
 
-    __slots__ = ("is_admitted", "request", "timer", "token", "worker")
+    __slots__ = ("is_admitted", "request", "timer", "worker")
 
     is_admitted: bool
     request: JobRequest
     timer: int  # Set while it waits.
-    token: bytes | None  # Set once the job is in `Holders`.
     worker: KeyedWorker
 
     def on_admit(self) -> None:
         self.is_admitted = True
+        if not self.is_stream:
+            self.request.argument[OWN_TOKEN] = self.token
         if self.timer:
             self.worker.defer(self, self.worker.start_late)
 
@@ -136,6 +136,9 @@ class _KeyedScheduler(Scheduler):
 
     def schedule(self, now: float) -> float:
         worker = self._output
+        if not (worker.held or worker.deferred):
+            return Scheduler.schedule(self, now)
+
         if worker.deferred or now >= worker.timers.next_deadline:
             worker.run_due_work(now)
         return min(Scheduler.schedule(self, now), worker.timers.next_deadline)
@@ -162,10 +165,11 @@ class KeyedWorker(JobWorker):
         self.timers = Timers()
         self._function = function
         self._owner = function.owner
+        self._tokens = new_tokens()
         self._tickets: dict[JobRequest, _JobTicket] = {}
         self._forwarded: dict[JobRequest, trio.CancelScope] = {}
         # The jobs that wait for their keys or were forwarded, and the size of their arguments.
-        self._held: dict[JobRequest, None] = {}
+        self.held: dict[JobRequest, None] = {}
         self._held_bytes = 0
         # The nodes to which each submitter can be redirected.
         self._reachable = WeakKeyDictionary[SubmitterSession, frozenset[NodeName]]()
@@ -206,9 +210,8 @@ class KeyedWorker(JobWorker):
 
             self._tickets[request] = ticket
             if ticket.is_admitted:
-                self._take_key(ticket)
                 admitted.append(request)
-            elif len(self._held) >= MAX_QUEUED_REQUESTS or self._held_bytes >= MAX_QUEUED_BYTES:
+            elif len(self.held) >= MAX_QUEUED_REQUESTS or self._held_bytes >= MAX_QUEUED_BYTES:
                 self._send_back(ticket, Redirect(None, None))
             else:
                 self._hold(request)
@@ -219,34 +222,27 @@ class KeyedWorker(JobWorker):
     def _create_ticket(self, request: JobRequest) -> _JobTicket:
         function = self._function
         key = function.load_key(request.argument)
-        callers = tuple(holders_of(request.argument).split())
-        is_call = not function.is_stream
-        if callers and is_call and function.holders.is_held((function.shards_name, key), callers):
+        callers = holders_of(request.argument).split()
+        ticket = _JobTicket(key, next(self._tokens), callers, function.is_stream)
+        if callers and not function.is_stream and self._owner.is_held_by_caller(ticket):
             raise RuntimeError(
                 f"{function.label}() was called for a key that one of its callers holds, so each "
                 "would wait for the other: call the function directly, without node.run"
             )
 
-        ticket = _JobTicket(key, callers, function.is_stream)
         ticket.worker = self
         ticket.request = request
         ticket.is_admitted = False
         ticket.timer = 0
-        ticket.token = None
         return ticket
 
-    def _take_key(self, ticket: _JobTicket) -> None:
-        if not ticket.is_stream:
-            key = (self._function.shards_name, ticket.key)
-            ticket.token = self._function.holders.add(key, ticket.request.argument)
-
     def _hold(self, request: JobRequest) -> None:
-        self._held[request] = None
+        self.held[request] = None
         self._held_bytes += request.size
 
     def _unhold(self, request: JobRequest) -> None:
-        if request in self._held:
-            del self._held[request]
+        if request in self.held:
+            del self.held[request]
             self._held_bytes -= request.size
 
     def _release(self, request: JobRequest) -> None:
@@ -255,8 +251,6 @@ class KeyedWorker(JobWorker):
         if ticket is None:
             return
 
-        if ticket.token is not None:
-            self._function.holders.remove(ticket.token)
         if ticket.timer:
             self.timers.cancel(ticket.timer)
             self._unhold(request)
@@ -280,7 +274,6 @@ class KeyedWorker(JobWorker):
     def start_late(self, ticket: _JobTicket) -> None:
         self.timers.cancel(ticket.timer)
         self._unhold(ticket.request)
-        self._take_key(ticket)
         self._scheduler.add_admitted(ticket.request)
 
     def redirect(self, node: NodeName | None, ticket: _JobTicket) -> None:
@@ -433,7 +426,7 @@ class KeyedWorker(JobWorker):
 
     def _unfinished(self) -> int:
         must_announce = self._is_draining and self._scheduler.takes_nested_jobs
-        return super()._unfinished() + len(self._held) + must_announce
+        return super()._unfinished() + len(self.held) + must_announce
 
     def _start_drain(self) -> None:
         self._scheduler.takes_nested_jobs = self._owner.holds_shards
@@ -441,7 +434,7 @@ class KeyedWorker(JobWorker):
             self._owner.release_callbacks[self._refuse_nested_jobs] = None
 
         self._scheduler.drain()
-        self.refuse([request for request in self._held if self._scheduler.is_closing(request.lane)])
+        self.refuse([request for request in self.held if self._scheduler.is_closing(request.lane)])
         super()._start_drain()
 
     def _refuse_nested_jobs(self) -> None:

@@ -202,7 +202,7 @@ async def test_full_queue_of_a_worker_only_delays_calls(cluster, autojump_clock,
     callers = [await cluster.caller(f"caller{number}") for number in range(4)]
     outcomes = [start(caller, nap, "acme", 1) for caller in callers]
     await trio.sleep(0.5)
-    assert len(runtime_of(a).caller.statistics.served["nap"].worker._held) == 1
+    assert len(runtime_of(a).caller.statistics.served["nap"].worker.held) == 1
     await trio.sleep(5)
     assert [job.result for (job,) in outcomes] == [a.name.encode()] * 4
 
@@ -557,5 +557,5 @@ async def test_nothing_is_left_after_the_calls(cluster, autojump_clock):
     for node in (a, b):
         worker = runtime_of(node).caller.statistics.served["nap"].worker
         assert not worker._tickets
-        assert not worker._held
+        assert not worker.held
         assert not worker._function.holders._keys
