@@ -73,6 +73,8 @@ class Census:
     def lost_workers(self, group: Atom) -> set[NodeName]:
         """Return the lost peers that may still be serving in ``group``, even if cordoned."""
         self._forget_gone_peers()
+        if not self._lost:
+            return set()
         wanted = {key for key, _name in map(pg.key_and_copy, with_cordoned(group))}
         return {name for name, keys in self._lost.items() if keys is None or keys & wanted}
 

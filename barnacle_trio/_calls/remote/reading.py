@@ -11,6 +11,7 @@ from barnacle_trio._base.blocks import Block
 from barnacle_trio._base.errors import ProcessDown, RemoteError
 from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
 from barnacle_trio._calls.streams.protocol import MAX_STREAMS
+from barnacle_trio._calls.streams.reader import ReadLock, StreamReader
 from .call import Call
 from .caller import Caller
 from .directory import NotServedError
@@ -44,7 +45,7 @@ class RemoteStream:
         self._is_closed = False
         self._is_abandoned = False  # Whether the block was left before the stream had ended.
         self._attempt: StreamAttempt | None = None
-        self._receive_lock = trio.Lock()
+        self._receive_lock = ReadLock()
 
     async def __aenter__(self) -> Self:
         try:
@@ -95,6 +96,17 @@ class RemoteStream:
         if self._attempt is not None and self._attempt.reader is not None:
             terms += self._attempt.reader.take_arrived()
         return terms
+
+    @property
+    def direct_reader(self) -> StreamReader | None:
+        """The reader, if taking its items is all that `read_ahead` would do. That needs no Trio.
+
+        It is so after the first item, which rules out a retry. But the error of a stream by key
+        must first wait for its cause.
+        """
+        if self._attempt is None or not self._has_items or self._call.definition.shards is not None:
+            return None
+        return self._attempt.reader
 
     def load(self, term: Any) -> Any:
         """Convert an item from its Erlang term. If that fails, close the stream and raise."""
@@ -158,7 +170,7 @@ class RemoteStream:
             except NotServedError as error:
                 raise self._last_loss or error from None  # A lost attempt may have run.
             except ProcessDown as error:
-                await attempt.add_cause(error)
+                await attempt.add_cause(error)  # noqa: ASYNC120 - it is shielded
                 if self._has_items or not (attempt.was_refused or self._retries_left):
                     raise
                 if not attempt.was_refused:
@@ -171,6 +183,7 @@ class RemoteStream:
                 self._has_items = True
                 self._call.request = None
                 return item
+        await trio.lowlevel.checkpoint()
         raise self._closed_error()
 
     async def _submit(self, options: CallOptions) -> StreamAttempt:

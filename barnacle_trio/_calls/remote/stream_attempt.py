@@ -1,13 +1,14 @@
 """Gets a remote generator started, by submitting a job that names the reader."""
 
 from contextlib import ExitStack
+from contextvars import copy_context
 from math import inf
 from typing import Any
 
 import outcome
 import trio
 
-from barnacle_trio._base.errors import ProcessDown, RemoteError
+from barnacle_trio._base.errors import ProcessDown, RemoteError, copy_exception
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.processes.inbox import MAX_MAILBOX, Down
 from barnacle_trio._beam.processes.links import NOCONNECTION
@@ -32,8 +33,8 @@ JOB_END_TIMEOUT = 1.0
 class StreamAttempt:
     """One attempt to start a remote generator, by submitting a job. A retry needs a new attempt.
 
-    A background task waits for the job. So the generator starts even if nobody is reading yet, and
-    if the reader is itself a job, it does not give up its slot.
+    No task waits for the job. So the generator starts even if nobody is reading yet, and if the
+    reader is itself a job, it does not give up its slot.
     """
 
     def __init__(self, call: Call, options: CallOptions) -> None:
@@ -53,7 +54,6 @@ class StreamAttempt:
         self._has_timed_out = False
         self._is_settled = trio.Event()  # Set when there is a reader or an error.
         self._until_settled = trio.CancelScope()
-        self._job_scope = trio.CancelScope()
 
         self._resources = ExitStack()
         self._ref = self._host.processes.identifiers.make_reference()
@@ -63,12 +63,22 @@ class StreamAttempt:
         self._mailbox = Mailbox(self._host.processes, self._inbox, self._host.groups)
         self._inbox.add_waiter(self._on_started, self._is_start)
 
-    @trio.lowlevel.enable_ki_protection  # Ctrl-C inside `Nursery.start` would lose the task.
+    @trio.lowlevel.enable_ki_protection
     async def submit(self, deadline: float) -> None:
         """Submit the job. At ``deadline``, it is cancelled and the stream fails with a timeout."""
-        self._job_scope.deadline = deadline
-        with trio.CancelScope(shield=True):  # A cancelled read must not cancel the job.
-            await self._host.nursery.start(self._run_job, name=f"stream {self._definition.name}")
+        if deadline < inf:
+            scope = trio.CancelScope()
+            self._resources.callback(scope.cancel, "the stream was closed")
+            name = f"timeout of the stream {self._definition.name}"
+            self._host.nursery.start_soon(self._time_out_at, deadline, scope, name=name)
+
+        reader = (self._inbox.pid, self._ref, *flow_options(self._caller.limits))
+        request = {**self._call.request, READER: reader}
+        self._job = CallJob(self._caller, self._definition, self._options, request, self._call)
+        context = copy_context()
+        context.run(current_job.set, None)
+        context.run(self._job.start, self._on_job_done)
+        await trio.lowlevel.cancel_shielded_checkpoint()
 
     async def wait_for_worker(self) -> None:
         """Wait until some worker serves the function, even if it has no free slot.
@@ -78,11 +88,10 @@ class StreamAttempt:
         """
         if self._options.start_timeout < inf:
             await self._is_settled.wait()
-        else:
-            group = group_of(self._definition)
+        elif not self._has_server():
             with self._until_settled:
-                changes = self._host.groups.scope(GROUP_SCOPE).changes(group)
-                while not self._caller.directory.servers(group, self._options.node):
+                changes = self._host.groups.scope(GROUP_SCOPE).changes(group_of(self._definition))
+                while not self._has_server():
                     await anext(changes)
 
         # Errors from a worker are left to the first read, which may retry.
@@ -124,7 +133,7 @@ class StreamAttempt:
             # The job's own result comes later, or never if the reader leaves early.
             if self._job is not None and self.reader.has_output and not self._has_timed_out:
                 self._job.cancel_with_result(self.reader.failure)
-        self._job_scope.cancel("the stream was closed")
+        self._end_job()
         self._error = self._job_error = None  # Once raised, it forms a cycle with this object.
         self._settle()
 
@@ -132,32 +141,30 @@ class StreamAttempt:
         self._is_settled.set()
         self._until_settled.cancel("the stream has started or failed")
 
-    @trio.lowlevel.enable_ki_protection
-    async def _run_job(self, task_status: trio.TaskStatus[None]) -> None:
-        task_status.started()
-        current_job.set(None)
-        reader = (self._inbox.pid, self._ref, *flow_options(self._caller.limits))
-        request = {**self._call.request, READER: reader}
-        self._job = CallJob(self._caller, self._definition, self._options, request, self._call)
-        try:
-            with self._job_scope:
-                result = await self._job.wait()
-                self._job_error = result._error
-                self._job_ended.set()
-                if self.reader is None:  # Otherwise, the server reports how the stream ends.
-                    raise self._explain_unstarted(result)
-                self._settle()
-                if self._job_scope.deadline < inf:  # The items can outlast the job.
-                    await trio.sleep_forever()
-            if self._job_scope.cancelled_caught and not self._inbox.ended:
-                self.time_out()
-        except Exception as error:
-            if self.reader is None:
-                self._error = error
-        finally:
+    def _has_server(self) -> bool:
+        return bool(self._caller.directory.servers(group_of(self._definition), self._options.node))
+
+    def _end_job(self) -> None:
+        if self._job is not None:
+            self._job.cancel()
             self._job = None  # It holds the request.
-            self._job_ended.set()
-            self._settle()
+        self._job_ended.set()
+
+    def _on_job_done(self, job: Job) -> None:
+        self._job = None
+        self._job_error = job._error
+        self._job_ended.set()
+        if self.reader is None:  # Otherwise, the server reports how the stream ends.
+            self._error = self._explain_unstarted(job)
+        self._settle()
+
+    async def _time_out_at(self, deadline: float, scope: trio.CancelScope) -> None:
+        """Enforce the timeout, also while nobody reads. The items can outlast the job."""
+        with scope:
+            await trio.sleep_until(deadline)
+            self._end_job()
+            if not self._inbox.ended:
+                self.time_out()
 
     def _is_start(self, message: Any) -> bool:
         match message:
@@ -190,6 +197,8 @@ class StreamAttempt:
 
     def _explain_unstarted(self, job: Job) -> Exception:
         """Return the error for a job that finished without starting the generator."""
+        if job._error is not None:
+            return copy_exception(job._error)
         match job.result:
             case (Atom("error"), Atom("noproc")):
                 self.was_refused = True

@@ -55,6 +55,27 @@ NO_SERVER_WARNING_DELAY = 5.0  # Seconds without a server after which that is lo
 _INTERRUPTIONS = (DRAINING, CANCELLED)  # Errors of the server, not of the generator.
 
 
+class ReadLock:
+    """Lets one task at a time wait for an item. Unlike `trio.Lock`, it yields only if it is taken.
+
+    Each item of a slow stream would otherwise cost extra passes of the event loop.
+    """
+
+    def __init__(self) -> None:
+        self._lock = trio.Lock()
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aenter__(self) -> None:  # noqa: ASYNC910 - the read has the checkpoint
+        try:
+            self._lock.acquire_nowait()
+        except trio.WouldBlock:
+            await self._lock.acquire()
+
+    @trio.lowlevel.enable_ki_protection
+    async def __aexit__(self, *_exc_info: object) -> None:  # noqa: ASYNC910 - as in `trio.Lock`
+        self._lock.release()
+
+
 class StreamReader:
     """An async iterator over the items of a stream. `Node.stream` creates it.
 
@@ -97,7 +118,7 @@ class StreamReader:
         self._unsent_credit = 0
         self._is_finished = False
         self._time_slice_deadline = 0.0
-        self._receive_lock = trio.Lock()
+        self._receive_lock = ReadLock()
         self._thread = HomeThread()
 
         # Credit bounds what waits in the mailbox, except that one item can be of any allowed size.
@@ -129,7 +150,7 @@ class StreamReader:
 
     async def __anext__(self) -> Any:
         self._thread.check()
-        if self.should_yield():
+        if self._is_finished or self.should_yield():
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.checkpoint_if_cancelled()
@@ -153,9 +174,9 @@ class StreamReader:
     def should_yield(self) -> bool:
         """Return whether the reader should let other tasks run before it takes the next item.
 
-        That is the case once for each `TIME_SLICE` while items are buffered.
+        That is the case once for each `TIME_SLICE` while items or messages are buffered.
         """
-        if not self._items:
+        if not self._items and not len(self.mailbox):
             return False
 
         now = perf_counter()
