@@ -29,7 +29,8 @@ class Phase:
         self.handing_over = trio.Event()
         self.drain_deadline = math.inf  # The end of the drain's grace period, on Trio's clock.
         self.is_delivering = False  # It waits for its last messages. Later ones may be lost.
-        self.is_disconnecting = False  # It wants no peer any more, and says goodbye.
+        self.is_disconnecting = False  # It wants no peer any more, and withdraws from discovery.
+        self.is_saying_goodbye = False  # Its peers ignore any later message.
         self.has_left = False  # It makes no more connections.
         self.is_closed = False  # Its operations raise `trio.ClosedResourceError`.
 

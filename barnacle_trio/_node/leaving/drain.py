@@ -145,6 +145,7 @@ class Drain:
             await self._start_delivery()  # if the grace period was short
             await node.withdrawals.run()
             node.processes.signals.flush_notifications()
+            node.phase.is_saying_goodbye = True
             await node.manager.say_goodbye(self._wait_for_slow_readers)
 
             # The name is freed last. Gleam's Barnacle disconnects a node that is not registered,
