@@ -607,6 +607,22 @@ async def test_rare_calls_are_marked_from_fifth_failure_until_next_success(
         assert (await diagnose(cluster.caller))[0] == 0
 
 
+async def test_rare_calls_stay_marked_for_as_long_as_they_have_failed(autojump_clock, diagnose):
+    async with open_incident() as cluster:
+        await cluster.call(1, 0, "unlisted", node=ONE, every=900)  # This one does not count.
+        await cluster.call(1, 0.1, node=ONE)
+        await cluster.call(3, 0, "unlisted", node=ONE, every=200)
+        await cluster.call(2, 0, "unlisted", node=TWO, every=200)
+        code, remarks, headline = await diagnose(cluster.caller)
+        assert (code, headline["text"]) == (3, "Calls of work are failing")
+        assert re.match(r"! work: the last 5 calls on .* have failed, the latest 3 min", remarks)
+
+        await trio.sleep(550)
+        assert (await diagnose(cluster.caller))[0] == 3
+        await trio.sleep(100)
+        assert (await diagnose(cluster.caller))[0] == 0
+
+
 async def test_worker_is_named_from_fifth_failure_until_next_success(autojump_clock, diagnose):
     async def state():
         await trio.sleep(70)
