@@ -210,12 +210,8 @@ class KeyedDispatcher(Dispatcher):
     def _send_without_grants(self, now: float) -> None:
         backlog = self.backlog
         offers: dict[WorkerLink, list[PendingJob]] = {}
-        if backlog.ready and self._workers_in_view is not self.routes.view.workers:
-            self._reroute()
-        for worker in list(backlog.ready):
-            while job := backlog.next_for(worker, -math.inf, None):
-                if not self._try_offer(job, worker, offers, now):
-                    break
+        if backlog.ready:
+            self._offer_assigned(offers, now)
 
         unrouted, backlog.unrouted = backlog.unrouted, {}
         for job in unrouted:
@@ -228,6 +224,14 @@ class KeyedDispatcher(Dispatcher):
         for worker, jobs in offers.items():
             for group in group_offers(jobs):
                 self._output.send_jobs(worker, None, group)
+
+    def _offer_assigned(self, offers: dict[WorkerLink, list[PendingJob]], now: float) -> None:
+        if self._workers_in_view is not self.routes.view.workers:
+            self._reroute()
+        for worker in list(self.backlog.ready):
+            while job := self.backlog.next_for(worker, -math.inf, None):
+                if not self._try_offer(job, worker, offers, now):
+                    break
 
     def _worker_for(self, shard: int) -> WorkerLink | None:
         node = self.routes.node_for(shard, self._usable)
