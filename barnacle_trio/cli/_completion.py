@@ -2,16 +2,18 @@
 
 import socket
 from contextlib import suppress
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import trio
 from cyclopts import App
-from cyclopts.completion import CompletionContext
 
 from barnacle_trio import BarnacleError
 from barnacle_trio._base.names import parse_name
 from barnacle_trio.epmd import names
 from barnacle_trio.strategies._spec import KINDS
+
+if TYPE_CHECKING:
+    from cyclopts.completion import CompletionContext
 
 # Seconds to wait for the local port mapper. If none is running, the query fails immediately.
 PORT_MAPPER_TIMEOUT = 2.0
