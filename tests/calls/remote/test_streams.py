@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+import trio.testing
 
 from barnacle_trio import Atom, ConversionError, NotServedError, ProcessDown, RemoteError, remote
 from tests.calls.remote.shop import ONE, ORDER, TWO, open_cluster, read, split, tokens
@@ -295,3 +296,27 @@ async def test_item_that_finds_the_mailbox_full_is_an_error(monkeypatch, autojum
         assert [await anext(items), await anext(items)] == ["a", "b"]
         with pytest.raises(ProcessDown, match="system_limit"):
             await anext(items)
+
+
+async def test_reader_of_single_waiting_items_lets_other_tasks_run(monkeypatch, autojump_clock):
+    monkeypatch.setattr("barnacle_trio._calls.streams.reader.TIME_SLICE", 0)
+
+    async with (
+        open_cluster(tokens) as (caller, _),
+        caller.stream(tokens, "a b c", pause=1) as items,
+    ):
+        await trio.sleep(10)  # Each item has now arrived in a message of its own.
+        for expected in ("a", "b", "c", None, None):
+            with trio.testing.assert_checkpoints():
+                assert await anext(items, None) == expected
+
+
+async def test_closing_the_node_ends_a_stream_that_waits_for_a_worker(autojump_clock):
+    async def expect_error(node):
+        with pytest.raises(trio.ClosedResourceError):
+            await read(node, tokens, "a")
+
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery, open_cluster(split) as (caller, _):
+            nursery.start_soon(expect_error, caller)
+            await trio.sleep(1)
