@@ -5,15 +5,15 @@ import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
+from decimal import Decimal
 from itertools import pairwise
-from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from barnacle_trio import remote, testing
 from barnacle_trio._conversion.api import ConversionError, converter_for, within_limits
-from barnacle_trio.etf import Atom, DecodeError, Limits, encode
+from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, encode
 from barnacle_trio.etf._decode import decode_with_layout
 from barnacle_trio.etf._speed import COMPILED, PackedList
 from barnacle_trio.etf._terms import UnreadList
@@ -113,20 +113,29 @@ def test_datetime_keeps_its_zone_in_any_order_of_the_later_keys(zone):
     assert (loaded, loaded.tzinfo) == (value, zone)
 
 
-def test_records_are_created_by_calling_their_class(monkeypatch):
-    @dataclass
-    class Item:
-        id: int
+@pytest.mark.parametrize("order", [(0, 1, 2, 3, 4), (0, 1, 3, 2, 4), (4, 0, 1, 2, 3)])
+@pytest.mark.parametrize("others", [[], [(Atom("new"), 1)]])
+def test_flags_of_a_model_are_read_in_the_order_of_the_sender(order, others):
+    pair = records.converters(3, False)
+    (term,) = pair[1].dump([records.Model(id=1, inner={}, names=[])])
+    entries = list(term.items())
+    wire = encode([dict(others + [entries[index] for index in order])] * 10)
+    records.compare_loads(pair, wire, Limits())
 
-    wire = encode([atom_map(id=1)] * 10)
-    assert receive(list[Item], wire) == [Item(1)] * 10
 
-    monkeypatch.setattr(Item, "__init__", init := Mock(return_value=None))
-    receive(list[Item], wire)
-    assert init.call_count == 10
+@pytest.mark.parametrize(("key", "number"), [("sign", 0), ("coef", -1), ("exp", 2**70)])
+def test_decimal_with_an_invalid_number_is_refused(key, number):
+    converter = converter_for(list[Decimal])
+    (term,) = converter.dump([Decimal("1.5")])
+    with pytest.raises(ConversionError):
+        converter.load([term | {Atom(key): number}])
 
-    monkeypatch.setattr(Item, "__new__", lambda _cls, number: number)
-    assert receive(list[Item], wire) == [1] * 10
+
+def test_packed_lists_share_the_budget_for_their_text():
+    converter = converter_for(list[records.Tag], packs=True)
+    tags = [records.Tag("x" * 1000)] * 10
+    with pytest.raises(EncodeError):
+        within_limits(Limits(max_bytes=25_000), lambda: [converter.dump(tags) for _ in range(3)])
 
 
 @each_example

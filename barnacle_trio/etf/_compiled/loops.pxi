@@ -128,6 +128,9 @@ cdef class Step:
     cdef inline bint keeps(self, object item) noexcept:
         return type(item) is self.unchanged or (item is None and self.keeps_none)
 
+    cdef inline bint skip_key(self, DecodeCursor* r) noexcept:
+        return skip_bytes(r, self.key_text, self.key_size)
+
     cdef inline object run(self, object item, Progress* progress):
         if self.keeps(item):
             return item
@@ -186,23 +189,25 @@ cdef inline object convert_scalar(object item):
 
 
 # The items of a record or a dict are held in an array of owned references, which takes a fraction
-# of the time of a list. It ends with NULL, and is on the stack if it is short.
+# of the time of a list. A short one is on the stack.
 
 cdef enum:
-    MAX_LOCAL_ITEMS = 12  # As many as `construct` passes on.
+    MAX_LOCAL_ITEMS = 12
 
 
 cdef struct LocalItems:
-    PyObject* items[MAX_LOCAL_ITEMS + 1]
+    PyObject* items[MAX_LOCAL_ITEMS]
 
 
 cdef inline PyObject** new_items(Py_ssize_t count, LocalItems* local) except NULL:
     cdef PyObject** items
+    cdef Py_ssize_t i
 
     if count <= MAX_LOCAL_ITEMS:
-        memset(local, 0, sizeof(LocalItems))
+        for i in range(count):
+            local.items[i] = NULL
         return local.items
-    items = <PyObject**>PyMem_Calloc(count + 1, sizeof(PyObject*))
+    items = <PyObject**>PyMem_Calloc(count, sizeof(PyObject*))
     if items is NULL:
         raise MemoryError
     return items
@@ -235,23 +240,6 @@ cdef tuple items_as_tuple(PyObject** items, Py_ssize_t count):
         Py_INCREF(<object>items[i])
         PyTuple_SET_ITEM(result, i, <object>items[i])
     return result
-
-
-cdef object construct(object cls, PyObject** items, Py_ssize_t count):
-    """Return ``cls(*items)``. For an ordinary class, it saves the tuple of the arguments."""
-    if (
-        count > MAX_LOCAL_ITEMS
-        or type(cls) is not type
-        or <Allocator>PyType_GetSlot(<PyTypeObject*>cls, Py_tp_new) != allocate_object
-    ):
-        return PyObject_CallObject(cls, items_as_tuple(items, count))
-
-    instance = allocate_object(cls, (), NULL)
-    PyObject_CallMethodObjArgs(  # The first NULL ends the arguments.
-        instance, "__init__", items[0], items[1], items[2], items[3], items[4], items[5], items[6],
-        items[7], items[8], items[9], items[10], items[11], NULL,
-    )
-    return instance
 
 
 @cython.final

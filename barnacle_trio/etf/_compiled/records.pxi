@@ -212,10 +212,6 @@ cdef bint append_entry(EncodeBuffer* w, object key, object term) except -1:
     return w.elements >= 0 and write_value(w, key) and write_value(w, term)
 
 
-cdef inline bint skip_entries(DecodeCursor* r, Py_ssize_t count) except -1:
-    return skip_items(r, 2 * count)
-
-
 cdef bytes zero_bytes(Py_ssize_t size):
     """Return a new object, which may be modified until it is shared."""
     cdef bytes data = PyBytes_FromStringAndSize(NULL, size)
@@ -230,6 +226,8 @@ cdef class RecordLoader(RecordLoop):
 
     cdef object name, create, create_from_args, model_attributes, raise_rejected
     cdef bint may_change_fields
+    # For each position in a map, the field that was there last. Elixir has an order of its own.
+    cdef unsigned char last_order[MAX_SKIPPED_KEYS]
 
     def __init__(self, fallback, direction, steps, record, raise_rejected):
         cdef Step field
@@ -315,32 +313,40 @@ cdef class RecordLoader(RecordLoop):
         return self.run(term, progress) if flags is no_term else self.fallback(term)
 
     cdef object read_fields(self, DecodeCursor* r, bytes data, PyObject** items):
-        """Convert a map that has these fields in order. Return its flags, None or `NO_TERM`."""
-        cdef Py_ssize_t others = read_header(r, MAP_EXT) - self.size, i
-        cdef Step field
+        """Convert a map that has all fields. Return its flags or None, or `NO_TERM`."""
+        cdef Py_ssize_t size = read_header(r, MAP_EXT), found = 0, in_order = 0, position, i
 
-        if others < 0 or (others > 1 and self.unset is not None):
+        if not self.size <= size <= MAX_SKIPPED_KEYS:
             return no_term
-        for i in range(self.size):
-            field = <Step>self.fields[i]
-            while not skip_bytes(r, field.key_text, field.key_size):
-                # A newer sender may have further fields. The flags of a model would count them.
-                if not others or self.unset is not None or not skip_entries(r, 1):
+        flags = None
+        for position in range(size):
+            if (i := self.read_key(r, position)) >= 0:
+                item = (<Step>self.fields[i]).read(r, data)
+                if item is no_term or items[i] is not NULL:
                     return no_term
-                others -= 1
-            item = field.read(r, data)
-            if item is no_term:
+                set_item(items, i, item)
+                found += 1
+                in_order += i == position
+            elif self.unset is not None and skip_wire(r, atom_wire(self.flags_key)):
+                # Flags must follow exactly these fields, in this order.
+                flags = read_value(r, data, <object>r.limits)
+                if not (type(flags) is bytes and len(flags) == size - 1 == in_order == self.size):
+                    return no_term
+            elif not skip_items(r, 2):  # A newer sender may have further fields.
                 return no_term
-            set_item(items, i, item)
-        if not others:
-            return None
-        if self.unset is None:
-            return None if skip_entries(r, others) else no_term
+        return flags if found == self.size else no_term
 
-        if not skip_wire(r, atom_wire(self.flags_key)):
-            return no_term
-        flags = read_value(r, data, <object>r.limits)
-        return flags if type(flags) is bytes and len(<bytes>flags) == self.size else no_term
+    cdef inline Py_ssize_t read_key(self, DecodeCursor* r, Py_ssize_t position) noexcept:
+        """Advance past the key of a field and return its index, or return -1."""
+        cdef Py_ssize_t i = self.last_order[position]
+
+        if i < self.size and (<Step>self.fields[i]).skip_key(r):
+            return i
+        for i in range(self.size):
+            if (<Step>self.fields[i]).skip_key(r):
+                self.last_order[position] = i
+                return i
+        return -1
 
     cdef object create_instance(self, PyObject** items, bytes flags):
         """Create the record from its converted fields, or return `NO_TERM`."""
@@ -354,7 +360,7 @@ cdef class RecordLoader(RecordLoop):
         """Create an instance from ``values``, or if that is None, from positional arguments."""
         try:
             if values is None:
-                return construct(self.create_from_args, items, self.size)
+                return PyObject_CallObject(self.create_from_args, items_as_tuple(items, self.size))
             return self.create_from_dict(values)
         except Exception as error:
             self.raise_rejected(self.name, error, items_as_tuple(items, self.size))

@@ -55,7 +55,6 @@ cdef class ChoiceLoop(ScalarLoop):
 cdef enum:
     UUID_DIGITS = 32
     UUID_CHARS = 36
-    UUID_ARGUMENTS = 5  # The last one is ``int``.
 
 # The position of each digit in the text of a UUID. The others are hyphens.
 cdef unsigned char uuid_positions[UUID_DIGITS]
@@ -121,8 +120,6 @@ cdef class UuidLoop(ScalarLoop):
     cdef object parse(self, const unsigned char* text):
         """Return the UUID for `UUID_CHARS` characters in lower case, or `NO_TERM`."""
         cdef char digits[UUID_DIGITS + 1]
-        cdef LocalItems local
-        cdef PyObject** arguments = new_items(UUID_ARGUMENTS, &local)  # Borrowed references.
         cdef unsigned char digit
         cdef int is_valid = text[8] == text[13] == text[18] == text[23] == c"-", i
 
@@ -132,11 +129,7 @@ cdef class UuidLoop(ScalarLoop):
         if not is_valid:
             return no_term
         digits[UUID_DIGITS] = 0
-        number = PyLong_FromString(digits, NULL, 16)
-        for i in range(UUID_ARGUMENTS - 1):
-            arguments[i] = <PyObject*>None
-        arguments[UUID_ARGUMENTS - 1] = <PyObject*>number
-        return construct(self.cls, arguments, UUID_ARGUMENTS)
+        return self.cls(None, None, None, None, PyLong_FromString(digits, NULL, 16))  # As ``int=``.
 
 
 cdef enum:
