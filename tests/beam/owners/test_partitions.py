@@ -424,7 +424,9 @@ async def test_wait_for_a_peer_that_stays_frozen_ends(autojump_clock, open_clust
         cluster.nursery.start_soon(cluster["a"].freeze, 65)
         cluster["b"].kill()
         await cluster.start("b")
-        await trio.sleep(64)
+        await trio.sleep(60)
+        assert owners(cluster) == "a"
+        await trio.sleep(4)
         assert owners(cluster) == "ab"
         await expect_takeover(cluster, "b", 2)
 

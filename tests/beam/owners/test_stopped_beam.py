@@ -1,4 +1,4 @@
-"""A Python node stops without its BEAM hub, and does not hold up the BEAM nodes that it reaches."""
+"""A Python node stops on real sockets too, and does not hold up the BEAM nodes that it reaches."""
 
 import pytest
 import trio
@@ -50,3 +50,14 @@ async def test_owner_stops_when_it_loses_a_beam_hub(erlang, mapper):
         await sees(beam, owner.name, standby.name, kind="visible")
         with trio.fail_after(30), pytest.raises(PeerUnreachable, match="only 1 of 3 nodes"):
             await hold_until_hub_is_lost()
+
+
+async def test_starting_node_waits_for_a_peer_whose_port_accepts(mapper):
+    async with (
+        open_stalled(1, "mute") as paused,
+        open_node(unique("py"), cookie=COOKIE) as node,
+        open_barnacle(epmd(paused), node),
+    ):
+        with pytest.raises(PeerUnreachable, match="may still own something"):
+            async with node.lock(Atom("ledger"), wait=False):
+                pass
