@@ -9,6 +9,7 @@ converts its arguments and its result.
 `jobs/`        the queues: which worker gets a job, slots, overload and retries
 `streams/`     the items of a generator on another node, and their flow control
 `table/`       the counts and the problems that ``barnacle functions`` shows
+`host.py`      the parts of the node that calls use
 `unserved.py`  explains why a job, a call or a stream has found no worker
 =============  ================================================================================
 """
