@@ -1,10 +1,15 @@
 """Tests of what the methods of a node do right after `drain` has returned."""
 
+from contextlib import suppress
+
+import anyio
 import pytest
 import trio
 
 from barnacle_trio import ConnectError, open_barnacle
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import open_memory_nodes
+from tests.aio.loops import in_loop
 
 A, B = "a@127.0.0.1", "b@127.0.0.1"
 
@@ -76,3 +81,33 @@ async def test_running_tasks_can_be_cancelled_after_drain(autojump_clock):
         nursery.cancel_scope.cancel()
 
     assert failures
+
+
+async def check_sends_around_the_goodbye():
+    sent = 0
+
+    async def keep_sending():
+        nonlocal sent
+        with suppress(ConnectError, trio.ClosedResourceError):
+            while True:
+                await anyio.lowlevel.checkpoint()
+                if phase.is_delivering:
+                    await a.send(box.pid, sent)
+                    sent += 1
+
+    async with open_memory_nodes(A, B) as (a, b), b.open_mailbox() as box:
+        phase = runtime_of(getattr(a, "_target", a)).phase
+        await a.connect(B)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(keep_sending)
+            await a.drain(0.01)
+        assert len(box) >= sent > 0  # The message that raised may have arrived.
+
+
+async def test_send_that_returns_during_a_drain_is_delivered():
+    await check_sends_around_the_goodbye()
+
+
+@in_loop
+async def test_send_that_returns_during_a_drain_is_delivered_on_asyncio():
+    await check_sends_around_the_goodbye()

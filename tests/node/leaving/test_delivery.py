@@ -1,6 +1,5 @@
 """A block that ends normally delivers what it sent, or raises. These tests use a mock clock."""
 
-import itertools
 import sys
 from contextlib import asynccontextmanager, suppress
 
@@ -364,23 +363,6 @@ async def test_block_raises_if_the_drain_of_drain_on_signal_was_too_short(
 
     with pytest.raises(PeerUnreachable, match=LOST):
         await script()
-
-
-async def test_message_after_the_goodbye_does_not_count_as_sent(network, store, inbox):
-    sent = []
-
-    async def keep_sending(node):
-        for number in itertools.count():
-            await node.send(inbox.pid, number)
-            sent.append(number)
-
-    async with network.open_node(B) as node, trio.open_nursery() as nursery:
-        nursery.start_soon(keep_sending, node)
-        await inbox.receive()
-        await node.drain()
-        nursery.cancel_scope.cancel()  # The sender has not failed before this.
-    await store.nodes.wait_value(frozenset())
-    assert 1 + len(inbox) >= len(sent)
 
 
 async def test_task_that_keeps_sending_does_not_fail_a_drained_block(autojump_clock, open_sender):

@@ -68,7 +68,8 @@ async def drain_and_send(node):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(node.drain, 10)
         await trio.sleep(0.1)
-        await node.send(("somebody", peer), 1)
+        with pytest.raises(trio.ClosedResourceError, match="may not have received"):
+            await node.send(("somebody", peer), 1)
 
 
 @pytest.mark.parametrize(
