@@ -13,12 +13,13 @@ PYRO_PORT = 28005
 
 @dataclass(frozen=True)
 class Contestant:
-    """A client, its server, the modules without which they are left out, and a `settings` name."""
+    """A client, its server, the modules and the program that they need, and a `settings` name."""
 
     client: str | None
     server: str | None = None
     needs: tuple[str, ...] = ()
     setting: str = ""
+    program: str | None = None
 
 
 GRPC_MODULES = ("grpc", "google", "google.protobuf")
@@ -33,6 +34,12 @@ CONTESTANTS = {
     "Pyro5": Contestant("peer_pyro.client", "peer_pyro.server", ("Pyro5",)),
     "process pool": Contestant("peer_pool.client"),
     "socket": Contestant("peer_socket.client", "peer_socket.server"),
+    "Trio topic": Contestant("topics.trio_publisher"),
+    "asyncio topic": Contestant("topics.asyncio_publisher"),
+    "Redis": Contestant("topics.redis_publisher", needs=("redis",), program="redis-server"),
+    "Redis pipeline": Contestant(
+        "topics.pipeline_publisher", needs=("redis",), program="redis-server"
+    ),
     "barnacle_trio": Contestant(None),
     "import trio": Contestant(None),
 }
@@ -262,6 +269,16 @@ WORKLOADS = [
         ours=beside("FastAPI"),
         goal=0.7,
         others=("gRPC", "gRPC aio", "Pyro5"),
+    ),
+    Workload(
+        "topics",
+        "A burst of typed messages to three subscribers",
+        "burst",
+        ours=beside("Redis", ("Trio topic", "asyncio topic")),
+        goal=0.5,
+        others=("Redis pipeline",),
+        functions=("plain",),
+        length=3,
     ),
     Workload(
         "tls",
