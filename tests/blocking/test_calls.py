@@ -1,9 +1,11 @@
 """What only the blocking client does. tests/calls/remote/test_clients.py tests all clients."""
 
 import asyncio
+import gc
 import sqlite3
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -13,6 +15,8 @@ import pytest
 import trio
 
 from barnacle_trio import blocking, epmd, open_node, remote
+from barnacle_trio._calls.remote.call import CallJob
+from barnacle_trio.etf import EncodeError
 from barnacle_trio.testing import open_client
 from tests.blocking.worker import COOKIE, count, double, hang_on
 from tests.support.beam import unique
@@ -145,3 +149,21 @@ def test_worker_that_the_strategy_does_not_list(worker):
 
         with pytest.raises(blocking.ClusterUnreachable):  # That worker is of no use for this call.
             client.run(remote(double.implementation, name="other"), 1)
+
+
+def test_call_that_fails_as_it_starts_is_not_kept(monkeypatch):
+    jobs = []
+
+    def fail_to_submit(job, _now):
+        jobs.append(weakref.ref(job))
+        raise EncodeError("too large")
+
+    with open_client(double) as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(CallJob, "_submit", fail_to_submit)
+            with pytest.raises(EncodeError):
+                client.run(double, 1)
+
+        assert client.run(double, 2) == 4  # The event loop has left the first call by now.
+        gc.collect()
+        assert [job() for job in jobs] == [None]
