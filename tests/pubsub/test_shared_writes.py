@@ -91,11 +91,8 @@ async def assert_received(messages, count=TOTAL):
 
 
 @pytest.mark.skipif(not COMPILED, reason="only the fast path defers frames")
-@pytest.mark.parametrize("task_has_queue", [False, True])
-def test_burst_shares_writes_and_arrives_whole(run, task_has_queue):
+def test_burst_shares_writes_and_arrives_whole(run):
     async def test(pair):
-        if task_has_queue:
-            pair.writer._hand_over()
         await publish(pair)
         await assert_received(pair.messages)
         assert len(pair.writes) < TOTAL / 5

@@ -257,6 +257,24 @@ async def test_deferred_frames():
         assert connection.sent_messages == 6
 
 
+async def test_writer_task_leaves_a_deferred_frame():
+    async with open_pair(streams=sockets()) as (connection, stream), stream:
+        writer = connection.writer
+        flush = writer._socket.flush
+
+        async def defer_during_the_write():
+            writer._socket.flush = flush
+            assert writer.defer_frame(frame(b"two"), soon=False)
+            await flush()
+
+        writer._socket.flush = defer_during_the_write
+        assert writer.defer_frame(frame(b"one"))
+        await trio.testing.wait_all_tasks_blocked()
+        assert await stream.receive_some() == frame(b"one")
+        writer.send_deferred()
+        assert await stream.receive_some() == frame(b"two")
+
+
 async def test_deferred_frame_needs_no_writer_task():
     async with open_pair(streams=sockets()) as (connection, stream), stream:
         assert connection.writer.defer_frame(frame(b"one"), soon=False)
