@@ -14,6 +14,7 @@ import sniffio
 import trio
 
 from barnacle_trio import ConfigurationError, RemoteError, aio, remote
+from barnacle_trio.aio._guest import GuestRun
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 
@@ -278,3 +279,32 @@ async def test_calls_start_no_trio_task():
         for _ in range(50):
             await node.run(compose.options(timeout=60), "a")
     assert counter.count < 50  # The node's periodic work starts some.
+
+
+@in_loop
+async def test_later_items_need_no_trio_task_and_survive_cancelled_reads(monkeypatch):
+    words = asyncio.Queue()
+
+    @remote
+    async def dictated() -> AsyncIterator[str]:
+        while word := await words.get():
+            yield word
+        raise ValueError("an empty word")
+
+    async with serving(dictated) as caller, caller.stream(dictated) as items:
+        words.put_nowait("first")
+        assert await anext(items) == "first"
+
+        with monkeypatch.context() as patch:
+            patch.delattr(GuestRun, "call")
+            # The cancellation comes before the item, together with it, or after it.
+            for steps in range(20):
+                read = asyncio.ensure_future(anext(items))
+                words.put_nowait(str(steps))
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                assert (await anext(items) if read.cancel() else read.result()) == str(steps)
+
+            words.put_nowait("")
+            with pytest.raises(RemoteError, match="an empty word"):
+                await anext(items)
