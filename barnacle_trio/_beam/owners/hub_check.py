@@ -1,7 +1,8 @@
 """Finds out whether a node's only peer is a *hub*, which has other peers.
 
 Of two nodes, both continue after a split. But a node that knows only a hub is one of many, and the
-hub lets another one take over from it.
+hub lets another one take over from it. A node does not ask if discovery lists just it and its peer:
+any other node of the cluster would dial both, so the peer can only have visitors, such as scripts.
 """
 
 import logging
@@ -44,7 +45,9 @@ class HubCheck:
         delay = HUB_CHECK_INTERVAL
         await trio.lowlevel.checkpoint()
         try:
-            if peer in self._context.peers:  # Otherwise the call would dial it.
+            if self._quorum.is_listed_pair(peer):
+                self._quorum.record_peers_of(peer, ())
+            elif peer in self._context.peers:  # Otherwise the call would dial it.
                 names = await self._context.call(peer, "erlang", "nodes", ())
                 self._quorum.record_peers_of(peer, read_nodes(names))
         except RemoteError:

@@ -5,8 +5,8 @@ has ended is *missing* until it is known to have exited. The node is *stopped* w
 of the counted nodes are connected. Of two equal halves, the one with the first name continues.
 
 Of two nodes, both continue, with two exceptions. A node stops if its missing peer is a *hub*, which
-has other peers. And a starting node is stopped for a while by a *rival*: a listed peer that accepts
-a dial, but does not answer.
+has other peers. And a starting node that is alone is stopped for a while by a *rival*: a listed
+peer that accepts a dial, but does not answer.
 """
 
 import math
@@ -168,6 +168,7 @@ class Quorum:
         self._remove(name, keep_waiting=not counts and not self.is_only_listed(name))
         if counts:
             self.connected.add(name)
+            self.rivals.clear()  # Otherwise, this node would refuse the locks of a healthy cluster.
             if self._hub is not None and name != self._hub.name:
                 self._hub = None
 

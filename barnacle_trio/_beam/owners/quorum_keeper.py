@@ -165,6 +165,10 @@ class QuorumKeeper:
     def only_peer(self) -> NodeName | None:
         return self._quorum.only_peer
 
+    def is_listed_pair(self, peer: NodeName) -> bool:
+        """Return whether discovery says that the cluster consists of this node and one peer."""
+        return self.listings.lists_exactly({self._manager.identity.name, peer})
+
     def has_gone(self, name: NodeName) -> bool:
         """Return whether a former peer is known to have exited, or was dropped by discovery."""
         return name not in self._peers and name not in self._quorum.lost

@@ -58,6 +58,13 @@ class Listings:
             listing.is_conclusive and name not in listing.nodes for listing in listings
         )
 
+    def lists_exactly(self, names: set[NodeName]) -> bool:
+        """Return whether discovery works in every barnacle, and each lists just these nodes."""
+        listings = self._listings.values()
+        return bool(listings) and all(
+            listing.is_conclusive and listing.nodes == names for listing in listings
+        )
+
     @contextmanager
     def include(self, barnacle: Hashable) -> Iterator[None]:
         self._listings[barnacle] = _Listing()

@@ -238,6 +238,31 @@ async def test_both_continue_once_a_star_has_shrunk_to_two(autojump_clock):
         await expect_no_change(cluster, 30)
 
 
+async def test_listed_pair_is_no_star_while_a_script_visits_one_node(autojump_clock):
+    def discovery(_cluster, process):
+        return epmd(["b@memory"] if process.host == "s" else ["a@memory", "b@memory"])
+
+    async with open_simulation(hosts="abs", discovery=discovery) as cluster:
+        cluster["a"].start_soon(hold_lock, cluster["a"])
+        await trio.sleep(7)
+        await cluster["s"].close()
+        cluster["b"].vanish()
+        await trio.sleep(30)
+        expect_first_owner_only(cluster)
+
+
+async def test_lock_adds_no_idle_traffic_to_a_listed_pair(autojump_clock):
+    async def count_idle_messages(program):
+        async with open_simulation(hosts="ab") as cluster:
+            cluster["a"].start_soon(program, cluster["a"])
+            await trio.sleep(10)
+            before = cluster["a"].node.status().node.sent_messages
+            await trio.sleep(60)
+            return cluster["a"].node.status().node.sent_messages - before
+
+    assert await count_idle_messages(hold_lock) <= await count_idle_messages(own) + 1
+
+
 @pytest.mark.parametrize("delay", [0, 4])
 async def test_node_that_changes_sides_and_exits(autojump_clock, open_cluster, delay):
     async with open_cluster("abcd") as cluster:
@@ -429,6 +454,15 @@ async def test_wait_for_a_peer_that_stays_frozen_ends(autojump_clock, open_clust
         await trio.sleep(4)
         assert owners(cluster) == "ab"
         await expect_takeover(cluster, "b", 2)
+
+
+async def test_wait_for_a_frozen_peer_ends_when_another_connects(autojump_clock, contend):
+    async with open_simulation(hosts="a", member=contend is run_singleton) as cluster:
+        cluster.nursery.start_soon(cluster["a"].freeze, 100)
+        await cluster.start("b", program=contend)
+        await expect_no_change(cluster, 5)
+        await cluster.start("c", program=contend)
+        await expect_takeover(cluster, "bc", 10)
 
 
 async def test_node_that_starts_without_its_only_peer_continues(autojump_clock, open_cluster):
