@@ -212,7 +212,7 @@ class Scope:
         """Wait until all peers have sent their group members, for at most `DISCOVERY_TIMEOUT`."""
         await trio.lowlevel.checkpoint()
         if self.is_discovering():
-            with trio.move_on_at(self._discovery_deadline):
+            with trio.move_on_at(self._discovery_deadline):  # noqa: ASYNC912 - the loop is entered
                 while self._pending_discoveries:
                     await self._discovery_waiters.park()
 
