@@ -2,8 +2,9 @@
 
 import math
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from functools import partial
 
 import trio
@@ -28,17 +29,20 @@ MAX_CONCURRENT_ATTEMPTS = 16
 
 type Connect = Callable[[], Awaitable[trio.SocketStream]]
 
-# The waits before a further connection attempt, which `hurry_attempts` ends.
-_waits = trio.lowlevel.RunVar[set[trio.CancelScope]]("barnacle_trio.connect_waits")
+# The waits before a further connection attempt, with their peers. `hurry_attempts` ends them.
+_waits = trio.lowlevel.RunVar[dict[trio.CancelScope, str | None]]("barnacle_trio.connect_waits")
+# The name of the peer for which the current task connects, to its port or to its port mapper.
+dialled_peer: ContextVar[str | None] = ContextVar("barnacle_trio.dialled_peer", default=None)
 
 
-def hurry_attempts() -> None:
-    """Repeat the unanswered connection attempts of this Trio run now, because a network is back.
+def hurry_attempts(peers: Collection[str]) -> None:
+    """Repeat the unanswered connection attempts for these peers now, because a network is back.
 
     Otherwise, each would wait for its next SYN. Established connections are not affected.
     """
-    for scope in _get_waits():
-        scope.cancel("the network is back")
+    for scope, peer in _get_waits().items():
+        if peer in peers:
+            scope.cancel("the network is back")
 
 
 @contextmanager
@@ -46,18 +50,18 @@ def until_next_attempt(seconds: float) -> Iterator[trio.CancelScope]:
     """Like `trio.move_on_after`, but `hurry_attempts` ends the block too."""
     waits = _get_waits()
     with trio.move_on_after(seconds) as scope:
-        waits.add(scope)
+        waits[scope] = dialled_peer.get()
         try:
             yield scope
         finally:
-            waits.remove(scope)
+            del waits[scope]
 
 
-def _get_waits() -> set[trio.CancelScope]:
+def _get_waits() -> dict[trio.CancelScope, str | None]:
     try:
         return _waits.get()
     except LookupError:
-        _waits.set(set())
+        _waits.set({})
         return _waits.get()
 
 

@@ -21,7 +21,12 @@ from barnacle_trio._base.errors import (
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.names import NodeName, make_creation
 from barnacle_trio._base.net.accepting import AcceptErrorLog, close_listener, serve_listener
-from barnacle_trio._base.net.connecting import connect_to_any, race, until_next_attempt
+from barnacle_trio._base.net.connecting import (
+    connect_to_any,
+    dialled_peer,
+    race,
+    until_next_attempt,
+)
 from barnacle_trio._base.net.dial_progress import DialStep, begin_step
 from barnacle_trio._base.net.drain_mark import is_marked_draining, mark_draining
 from barnacle_trio._base.net.sockets import (
@@ -184,6 +189,7 @@ class TcpNetwork:
 
     async def dial(self, name: NodeName) -> tuple[trio.abc.Stream, Hashable]:
         """Connect to a peer, trying its cached port first. The caller must apply a timeout."""
+        dialled_peer.set(name)
         begin_step(partial(_host_lookup_step, name.host))
         try:
             addresses = [name.host] if is_literal(name.host) else await resolve_host(name.host)

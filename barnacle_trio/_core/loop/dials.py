@@ -93,6 +93,7 @@ class DialTasks:
         _strategy, self._transport, self._local, self._options = config
         self._plan = plan
         self._overview = hooks_of(config.transport, config.local).overview
+        self._listens = hooks_of(config.transport, config.local).listens
         self._watch_dial = dial_watcher_of(config.transport, config.local)
         self._sync_connections = sync_connections
         self._on_rename = on_rename
@@ -128,8 +129,8 @@ class DialTasks:
 
     def hurry_after_return(self, name: NodeName) -> None:
         """Take a new connection as a sign that a partition has ended. This cancels no dial."""
-        if self._plan.hurry_after_return(name, trio.current_time()):
-            hurry_attempts()
+        if names := self._plan.hurry_after_return(name, trio.current_time(), listens=self._listens):
+            hurry_attempts(names)
             self.wake()
 
     def record_connection(self, name: NodeName) -> None:

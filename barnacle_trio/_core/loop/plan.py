@@ -52,6 +52,9 @@ SAME_OUTAGE_WINDOW = 30.0
 # The return of one hurries the dials of the others, but only once in this many seconds, since they
 # may be dead.
 HURRY_INTERVAL = 10.0
+# If there are at least this many, only the node with the greater name hurries each connection.
+# Dials from both sides would cost a third more CPU time; see `BURST_THRESHOLD`.
+ONE_SIDED_HURRY_THRESHOLD = 4
 
 
 class DiscoveryEffects(NamedTuple):
@@ -420,14 +423,15 @@ class Plan:
         for name in self.untried(now):
             self._dial_now(self._peers[name], now)
 
-    def hurry_after_return(self, name: NodeName, now: float) -> bool:
+    def hurry_after_return(self, name: NodeName, now: float, *, listens: bool) -> set[NodeName]:
         """Dial the peers that fell silent together with one that has just connected.
 
-        Return whether there are any, including the ones that are already being dialled.
+        Return their names, including the ones that are already being dialled. ``listens`` says
+        whether they can dial this node instead.
         """
         lost_at = self._peers[name].silent_since if name in self._peers else None
         if lost_at is None or now - self._hurried_at < HURRY_INTERVAL:
-            return False
+            return set()
 
         others = [
             peer
@@ -435,10 +439,14 @@ class Plan:
             if peer.silent_since is not None and not peer.dials.quarantined
             if abs(peer.silent_since - lost_at) <= SAME_OUTAGE_WINDOW
         ]
-        for peer in others:
+        if others:
             self._hurried_at = now
+        if listens and len(others) >= ONE_SIDED_HURRY_THRESHOLD:
+            others = [peer for peer in others if peer.name < self._local]
+
+        for peer in others:
             self._dial_now(peer, now)
-        return bool(others)
+        return {peer.name for peer in others}
 
     def take_dials(
         self, now: float, *, limit: float = math.inf, overdue_before: float = -math.inf

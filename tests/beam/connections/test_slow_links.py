@@ -185,7 +185,7 @@ async def test_hurried_dial_does_not_wait_for_its_next_syn(seconds, link, autoju
         await trio.sleep(seconds)
         link.dropped_ports.clear()
         for _ in range(5):  # As several barnacles do. The attempt must survive that.
-            connecting.hurry_attempts()
+            connecting.hurry_attempts({PEER})
             await trio.sleep(0.03)
 
     link.round_trip = 0.05

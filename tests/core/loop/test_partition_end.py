@@ -8,7 +8,7 @@ import trio
 from barnacle_trio import FixedPort, epmd, open_barnacle, open_node
 from barnacle_trio._base.net import connecting
 from barnacle_trio._core.loop.plan import HURRY_INTERVAL, SAME_OUTAGE_WINDOW
-from tests.core.loop.test_plan import A, B, C, connect_all, fail, make_plan
+from tests.core.loop.test_plan import A, B, C, connect_all, fail, make_names, make_plan
 from tests.support.beam import COOKIE
 from tests.support.ports import free_port
 
@@ -17,7 +17,7 @@ open_real_stream = connecting._open_stream
 
 def returns(plan, name, now):
     plan.up(name, now)
-    return plan.hurry_after_return(name, now)
+    return bool(plan.hurry_after_return(name, now, listens=True))
 
 
 def back_off(plan, now):
@@ -64,11 +64,23 @@ def test_dead_peer_is_not_hurried_for_each_return(seconds, is_hurried):
     assert returns(plan, B, 300 + seconds) is is_hurried
 
 
+@pytest.mark.parametrize("listens", [False, True])
+def test_only_the_greater_name_hurries_among_many(listens):
+    lesser, greater = make_names(3, "early"), make_names(3, "next")
+    plan = connect_all(make_plan(), A, *lesser, *greater)
+    for name in A, *lesser, *greater:
+        plan.down(name, "silent", 100)
+
+    plan.up(A, 300)
+    expected = lesser if listens else lesser + greater
+    assert plan.hurry_after_return(A, 300, listens=listens) == set(expected)
+
+
 @pytest.mark.parametrize("seconds", [20.2, 120.2])
 async def test_node_reconnects_as_soon_as_one_peer_has(
     seconds, autojump_clock, monkeypatch, nursery
 ):
-    ports = {f"192.0.2.{number}": free_port() for number in range(1, 7)}
+    ports = {f"192.0.2.{number}": free_port() for number in range(6, 0, -1)}
     names = [f"n@{host}" for host in ports]
     is_cut = False
     attempts = Counter()
