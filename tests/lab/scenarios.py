@@ -114,7 +114,7 @@ async def long_partition(trial, *, nodes=25, seconds=60, heals=1):
     """Split a larger cluster in half for a long time, and measure how soon it is a mesh again."""
     names = list(hosts(nodes))
     cut = both_ways(names[::2], names[1::2])
-    first, healed, cpu = [], [], []
+    first, healed, cpu, accepted = [], [], [], []
 
     async with trial.cluster(hosts(nodes), timeout=120) as cluster:
         processes = [member.program.process for member in cluster.running]
@@ -125,15 +125,25 @@ async def long_partition(trial, *, nodes=25, seconds=60, heals=1):
                 remaining = max(0, fault.begin + seconds - cluster.history.now)
                 await trio.sleep(remaining + trial.rng.random())
                 healing_at, cpu_before = cluster.history.now, cpu_seconds(processes)
+                accepted_before = sum(map(count_accepted, processes))
 
             healed.append(await cluster.mesh(60) - fault.end)
             cpu.append(cpu_seconds(processes) - cpu_before)
+            accepted.append(sum(map(count_accepted, processes)) - accepted_before)
             first.append(cluster.history.since(healing_at, "up")[0].at - fault.end)
 
     trial.record("the first connection, median, s", median(first), 0.3)
     trial.record("healed to a mesh, median, s", median(healed), 0.3)
     trial.record("healed to a mesh, worst, s", max(healed), 0.6)
     trial.record("CPU time of all nodes until then, median, s", median(cpu), float("inf"))
+    trial.record("TCP connections for each pair", median(accepted) / (len(cut) / 2), float("inf"))
+
+
+def count_accepted(process):
+    """Return how many TCP connections the host of a process has accepted."""
+    lines = Path(f"/proc/{process.pid}/net/snmp").read_text().splitlines()
+    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+    return int(values[names.index("PassiveOpens")])
 
 
 async def notice_and_heal(trial, cluster, what, apply, pairs, whole):
