@@ -46,8 +46,9 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
     clients in this process. Nothing travels back to the caller.
 
     The caller and the worker must both register a variable of the same name. The worker may do so
-    during a call, as with a lazy import. This process then runs Python code more slowly until
-    the other calls that were running have continued, and so have got their values.
+    during a call, as with a lazy import. The other calls that were running then get their values
+    too, which can slow this process down for up to 10 s. A thread that stays blocked for longer,
+    or such a task on uvloop, gets them only when Python code reads a context variable.
 
     A peer can set no other variable, but it can give this one any value, so the value is not
     authentication.

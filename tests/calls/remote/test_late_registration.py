@@ -12,7 +12,7 @@ import trio
 from barnacle_trio import Atom, ConfigurationError, propagate_context, remote
 from barnacle_trio._base import context_reads
 from barnacle_trio._base.context_reads import TOOL_IDS
-from barnacle_trio._base.propagation import current_values, set_values, variables
+from barnacle_trio._base.propagation import _read_hook, current_values, set_values, variables
 from barnacle_trio._calls.remote.propagation import MAX_VALUE_BYTES, MAX_WAITING_VALUES
 from tests.calls.remote.shop import open_cluster
 
@@ -145,13 +145,45 @@ def test_monitoring_ends_once_each_task_has_its_value(import_tenant):
     assert not is_monitoring()
 
 
-def test_task_that_keeps_the_process_slow_is_reported_once(import_tenant, monkeypatch, caplog):
-    gc.collect()
-    monkeypatch.setattr(context_reads, "WARNING_DELAY", 0)
+@pytest.fixture
+def all_calls_phase_is_over(monkeypatch):
+    monkeypatch.setattr(context_reads, "ALL_CALLS_SECONDS", 0)
+
+
+@pytest.mark.usefixtures("all_calls_phase_is_over")
+def test_task_that_sleeps_for_ever_does_not_keep_the_process_slow(import_tenant, monkeypatch):
     context = copy_context()
     context.run(set_values, {"tenant": "ann"})
     import_tenant()
-    assert caplog.text.count("import its module before serving functions") == 1
+    hook_runs = []
+    monkeypatch.setattr(_read_hook, "_is_needed", lambda: hook_runs.append(None) is None)
+
+    for number in range(1000):
+        abs(number)
+    assert 0 < len(hook_runs) < 100
+
+
+@pytest.mark.usefixtures("all_calls_phase_is_over")
+def test_task_that_wakes_much_later_gets_its_value(import_tenant):
+    context = copy_context()
+    context.run(set_values, {"tenant": "ann"})
+    run_in_copy = context.copy().run
+    compiled_read = partial(import_tenant().get)
+
+    assert context.run(compiled_read) == "ann"
+    assert run_in_copy(compiled_read) == "ann"
+
+
+@pytest.mark.usefixtures("all_calls_phase_is_over")
+def test_thread_that_continues_much_later_gets_its_value(import_tenant):
+    def run_call():
+        set_values({"tenant": "ann"})
+        tenant = Context().run(import_tenant)
+        with tenant.set("own"):
+            assert tenant.get() == "own"
+        return tenant.get()
+
+    assert copy_context().run(run_call) == "ann"
 
 
 def test_second_variable_reaches_a_call_that_has_the_first(import_tenant):
