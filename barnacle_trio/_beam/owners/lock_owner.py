@@ -179,11 +179,11 @@ class LockOwner(Inbox):
             operation = Operation.HOLD if is_held else Operation.REQUEST
             self._request_lock(self._attempt.peer_up(node), operation)
 
-    def ask_again(self) -> None:
-        """Repeat the request to the new peers that have refused it."""
+    def ask_again(self, *, is_held: bool) -> None:
+        """Repeat the request to the new peers that have refused it; see `peer_up`."""
         for node in tuple(self.refused_by):
             self.refused_by.discard(node)
-            self.peer_up(node)
+            self.peer_up(node, is_held=is_held)
 
     def peer_gone(self, node: NodeName) -> None:
         self.refused_by.discard(node)
@@ -195,8 +195,9 @@ class LockOwner(Inbox):
         """Release the lock on every node that may have granted it, without waiting for replies."""
         if self._attempt is None:
             return
-        nodes = self._attempt.abort()
+        nodes = self._attempt.abort() | self.refused_by
         self._attempt = None
+        self._attempt_done.set()
         self.refused_by.clear()
 
         for ref in tuple(self._calls):

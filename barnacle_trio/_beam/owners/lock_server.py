@@ -38,6 +38,8 @@ class LockServer(LockTable):
         self._waiters: dict[Key, trio.Event] = {}
         # For each peer that was lost, the grants that it has not confirmed since, and their ends.
         self._kept: dict[NodeName, dict[tuple[Key, Pid], float]] = {}
+        # For a lock that is granted here, the process of a new peer that holds it too, and is next.
+        self._successors: dict[Key, Pid] = {}
         self.log = RateLimitedLogger(logger)
         self.has_granted = False
         # This is called for each lock that a new peer holds. It returns whether this node does too.
@@ -82,12 +84,16 @@ class LockServer(LockTable):
         self, peer: NodeName, owner: Pid, requester: Key, operation: Operation, resource: Key
     ) -> Answer:
         if operation is Operation.RELEASE:
+            if self._successors.get(resource) == owner:
+                del self._successors[resource]
             self._release_for_peer(resource, requester, owner)
         elif operation is Operation.LISTED:
             self._free(self._kept.pop(peer, ()))
         elif operation is Operation.HOLD and self.check_conflict(resource, peer):
             return Answer.CONFLICT
         elif self._refuses(peer, resource, owner) or not self._grant(resource, requester, owner):
+            if operation is Operation.HOLD and not self.is_free(resource):
+                self._successors[resource] = owner
             return Answer.REFUSED
         return Answer.GRANTED
 
@@ -133,6 +139,9 @@ class LockServer(LockTable):
     def _remove_owner(self, resource: Key, owner: Pid) -> bool:
         is_freed = super()._remove_owner(resource, owner)
         if is_freed:
+            # A waiter would take the lock before that peer asks again, and asks no hidden peer.
+            if (successor := self._successors.pop(resource, None)) is not None:
+                self._grant(resource, term_key(successor), successor)
             self._wake_waiter(resource)
         if owner not in self._resources_by_owner and owner in self._monitors:
             self._processes.monitors.demonitor(self._monitors.pop(owner))
@@ -148,6 +157,11 @@ class LockServer(LockTable):
 
     def peer_gone(self, peer: NodeName) -> None:
         """Keep a peer's grants until it has had time to notice the loss, and to stop its code."""
+        self._successors = {
+            resource: owner
+            for resource, owner in self._successors.items()
+            if owner.node.name != peer
+        }
         grants = self._grants_to(peer)
         self._free(grant for grant in grants if grant[0] == NAMES_LOCK)
 

@@ -329,15 +329,16 @@ class Locks:
     async def _repeat_requests(self) -> None:
         """Keep asking the new peers that refuse a held lock, since they must become witnesses.
 
-        A refusal proves no second owner: a waiter's attempt is enough to cause it.
+        A refusal proves no second owner: a waiter's attempt is enough to cause it. A peer does not
+        ask a hidden node before it takes the lock, so each request says again that it is held.
         """
         for failures in count():
             await trio.sleep(retry_delay(failures, random.uniform(0.5, 1)))
-            refused = [claim.owner for claim in self._claims.values() if claim.owner.refused_by]
+            refused = [claim for claim in self._claims.values() if claim.owner.refused_by]
             if not refused:
                 break
-            for owner in refused:
-                owner.ask_again()
+            for claim in refused:
+                claim.owner.ask_again(is_held=claim.is_held)
         self._is_repeating_requests = False
 
     # -- Losing locks ------------------------------------------------------------------------------
@@ -355,7 +356,10 @@ class Locks:
     def _check_conflict(self, key: Key, peer: NodeName) -> bool:
         """Give up a lock that a new peer holds too, as the peer does: both may have stale state."""
         claim = self._claims.get(key)
-        if claim is None or not claim.is_held:
+        if claim is None:
+            return False
+        if not claim.is_held:
+            claim.owner.release()  # An attempt would succeed without asking a hidden peer.
             return False
         self._lose([claim], f"{peer} held it too while the two nodes were not connected")
         return True

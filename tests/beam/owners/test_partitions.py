@@ -488,6 +488,42 @@ async def test_hidden_owner_stops_with_its_side(autojump_clock, small, large):
         await expect_takeover(cluster, large, AFTER_SILENCE)
 
 
+async def test_attempt_gives_way_to_a_hidden_owner_that_connects(autojump_clock):
+    """Otherwise, it would refuse the hidden node, and then succeed without asking it."""
+
+    def discovery(_cluster, process):
+        return epmd([] if process.host == "a" else ["y@memory", "z@memory"])
+
+    async with open_simulation(hosts="yz", discovery=discovery) as cluster:
+        await cluster.start("a", program=hold_lock, hidden=True)
+        await trio.sleep(5)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster["y"].block, 3)
+            await trio.sleep(0.5)
+            cluster["z"].start_soon(hold_lock, cluster["z"])
+            await trio.sleep(0.5)
+            await cluster["a"].node.connect("z@memory")
+        await trio.sleep(5)
+        expect_first_owner_only(cluster)
+
+
+async def test_hidden_owner_that_connects_gets_the_grant_of_a_lost_owner(autojump_clock):
+    def discovery(_cluster, process):
+        return epmd([] if process.host == "a" else ["y@memory", "z@memory"])
+
+    async with open_simulation(hosts="yz", discovery=discovery) as cluster:
+        cluster["y"].start_soon(hold_lock, cluster["y"])
+        await trio.sleep(5)
+        cluster["z"].start_soon(hold_lock, cluster["z"])
+        cluster["y"].vanish()
+        await cluster.start("a", program=hold_lock, hidden=True)
+        await trio.sleep(3)
+        await cluster["a"].node.connect("z@memory")
+        await trio.sleep(AFTER_SILENCE)
+        assert owners(cluster) == "a"
+        assert not cluster.witness.overlaps(), cluster.witness
+
+
 async def test_hidden_owner_survives_loss_of_its_only_peer(autojump_clock):
     async with open_simulation(hosts="b") as cluster:
         await cluster.start("a", program=hold_lock, hidden=True)
