@@ -62,7 +62,7 @@ def test_key_that_keeps_crashing_stays_text(cluster):
         expect(page.locator("#headline")).to_have_text("A key keeps crashing")
         expect(page).to_have_title(f"▲ · {SHOP}")
         for place in ("#findings", "#shards"):
-            expect(page.locator(place)).to_contain_text(markup[:50])
+            expect(page.locator(place)).to_contain_text(markup[:12])  # The rest is a hash.
         expect(page.locator("i, img")).to_have_count(0)
         overflow = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
         assert page.evaluate(overflow) <= 0, width

@@ -1,7 +1,6 @@
 """Finds the key of a call of a function with ``shards``, at its caller and at a worker."""
 
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from typing import Any
 
 from barnacle_trio._base.errors import ConfigurationError
@@ -11,8 +10,6 @@ from barnacle_trio._calls.shards.protocol import Address
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._conversion.hints import name_of
 from .signature import Signature
-
-MAX_CACHED_KEYS = 1000  # for each function
 
 
 class KeyParameter:
@@ -27,7 +24,6 @@ class KeyParameter:
         self._name = parameter.name
         self._label = f"{signature.name}(): {parameter.name}"
         self._keys = shards._keys
-        self._locate_text = lru_cache(MAX_CACHED_KEYS)(self._keys.locate)
         if not self._keys.is_same_as(parameter.annotation):
             raise ConfigurationError(
                 f"{self._label} is a key of the shards {shards.name!r}, so its annotation must be "
@@ -38,9 +34,8 @@ class KeyParameter:
         self, args: Sequence[Any], kwargs: Mapping[str, Any], request: dict[Any, Any]
     ) -> Address:
         """Return the address of a call. Raises `ConversionError` if its key is too large."""
-        key = args[0] if args else kwargs[self._name]
         try:
-            shard, encoded = self._locate_text(key) if type(key) is str else self._keys.locate(key)
+            shard, key = self._keys.locate(args[0] if args else kwargs[self._name])
         except ConversionError as error:
             raise error._prepend_name(self._label).with_traceback(None) from None
-        return Address(shard, encoded, holders_of(request))
+        return Address(shard, key, holders_of(request))
