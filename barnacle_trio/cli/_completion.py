@@ -1,5 +1,7 @@
 """Tab completion. cyclopts generates the scripts, which ask these functions for some values."""
 
+from __future__ import annotations
+
 import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
