@@ -68,7 +68,7 @@ class Quorum:
         self.missing: dict[NodeName, float] = {}  # since when
         self._returning: dict[NodeName, float] = {}  # until when each helps to keep a lock
         self.awaited: dict[NodeName, float] = {}  # until when nothing is taken without each
-        self.rivals: dict[NodeName, float] = {}  # until when each keeps this node stopped
+        self._rivals: dict[NodeName, float] = {}  # until when each stops this node if it is alone
         self._hub: _Hub | None = None
         self._has_new_exit = False
         self._wait_until: float | None = None  # see `_update_wait_after_exit`
@@ -82,12 +82,17 @@ class Quorum:
     @property
     def may_keep(self) -> bool:
         """Whether the node may keep what it owns. If not, it is stopped."""
-        return self.is_enough and not self.rivals
+        return self.is_enough and not self._fears_rival
 
     @property
     def may_take(self) -> bool:
         """Whether the node may become the owner of something."""
-        return self._is_enough(()) and not (self.awaited or self.rivals or self._wait_until)
+        return self._is_enough(()) and not (self.awaited or self._fears_rival or self._wait_until)
+
+    @property
+    def _fears_rival(self) -> bool:
+        # A connected peer refuses the rival's locks. A stop would refuse that peer's own.
+        return bool(self._rivals) and len(self.connected) == 1
 
     @property
     def is_enough(self) -> bool:
@@ -139,13 +144,12 @@ class Quorum:
                 del self.missing[name]
 
     def _update_rivals(self, now: float) -> None:
-        self.rivals = {name: until for name, until in self.rivals.items() if now < until}
+        self._rivals = {name: until for name, until in self._rivals.items() if now < until}
 
-        # Such a peer is running, but paused. It may own a lock that no connected peer refuses.
-        if len(self.connected) == 1:
-            for name in _due(self.awaited, now):
-                if self.is_only_listed(name) and self._is_accepted(name):
-                    self.rivals[name] = now + FORGET_AFTER
+        # Such a peer is running, but paused, and may own a lock.
+        for name in _due(self.awaited, now):
+            if self.is_only_listed(name) and self._is_accepted(name):
+                self._rivals[name] = now + FORGET_AFTER
 
     def _update_wait_after_exit(self, now: float) -> None:
         """Take nothing for a while if a peer exits during a stop, or soon after it.
@@ -168,7 +172,6 @@ class Quorum:
         self._remove(name, keep_waiting=not counts and not self.is_only_listed(name))
         if counts:
             self.connected.add(name)
-            self.rivals.clear()  # Otherwise, this node would refuse the locks of a healthy cluster.
             if self._hub is not None and name != self._hub.name:
                 self._hub = None
 
@@ -253,7 +256,7 @@ class Quorum:
         self.lost.pop(name, None)
         self.missing.pop(name, None)
         self._returning.pop(name, None)
-        self.rivals.pop(name, None)
+        self._rivals.pop(name, None)
         if not keep_waiting:
             self.awaited.pop(name, None)
 
@@ -261,7 +264,7 @@ class Quorum:
     def next_deadline(self) -> float:
         """The next time at which `advance` may change `may_keep` or `may_take`."""
         deadlines = (*islice(self._returning.values(), 1), *islice(self.awaited.values(), 1))
-        return min((*deadlines, *self.rivals.values(), self._wait_until or math.inf))
+        return min((*deadlines, *self._rivals.values(), self._wait_until or math.inf))
 
 
 def _due(times: dict[NodeName, float], limit: float) -> list[NodeName]:

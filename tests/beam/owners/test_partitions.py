@@ -465,6 +465,16 @@ async def test_wait_for_a_frozen_peer_ends_when_another_connects(autojump_clock,
         await expect_takeover(cluster, "bc", 10)
 
 
+async def test_node_waits_for_a_paused_owner_once_the_witness_exits(autojump_clock, open_cluster):
+    async with open_cluster("abc") as cluster:
+        cluster.nursery.start_soon(cluster["a"].block, 20)
+        cluster["b"].kill()
+        await cluster.start("b")
+        await trio.sleep(4)
+        cluster["c"].kill()
+        await expect_takeover(cluster, "a", 25)
+
+
 async def test_node_that_starts_without_its_only_peer_continues(autojump_clock, open_cluster):
     async with open_cluster("ab") as cluster:
         cluster["a"].vanish()
