@@ -9,6 +9,7 @@ from functools import partial
 import trio
 
 from barnacle_trio import BarnacleError, ConnectError, ProcessDown, ProcessExit, Shards, remote
+from barnacle_trio._node.node import runtime_of
 from tests.lab.schedules.limits import MAX_CLEANUP_TIME
 from tests.support.owners import THINGS, own_once
 
@@ -42,7 +43,12 @@ class Workload:
         try:
             yield
         except BaseException:
-            if not (witness.is_closed or process.is_leaving or self._profile.is_severe):
+            # A stated limit: a singleton runs only while its node reaches one that stores names.
+            names = runtime_of(process.node).cluster.names
+            is_excused = self._profile.is_severe or (
+                thing == "singleton" and names.unavailable_reason()
+            )
+            if not (witness.is_closed or process.is_leaving or is_excused):
                 self._problems.append(f"{process.host} lost the {thing} at {witness.now:.3f}")
             raise
 
@@ -73,9 +79,10 @@ class Contenders(Workload):
 
     async def _contend(self, process, thing):
         async def own(work, ending=MAX_CLEANUP_TIME):
-            with self._owning(process, thing), self._undisturbed(process, thing):
+            with self._owning(process, thing):
                 try:
-                    with trio.move_on_after(random.uniform(0, self._max_hold)):
+                    seconds = random.uniform(0, self._max_hold)
+                    with self._undisturbed(process, thing), trio.move_on_after(seconds):
                         await work()
                 finally:
                     await _clean_up(ending)  # noqa: ASYNC102 - shielded inside
