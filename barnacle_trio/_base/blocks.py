@@ -4,6 +4,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, NoReturn
 
+import trio
+
 
 class NeedsAsyncWith:
     """A mixin for async context managers. ``async for`` and ``await`` say what to write instead."""
@@ -36,15 +38,20 @@ class SingleUse:
 
 
 class Block[T](NeedsAsyncWith, SingleUse):
-    """Adds `NeedsAsyncWith` and `SingleUse` to an async context manager."""
+    """Adds `NeedsAsyncWith` and `SingleUse` to an async context manager.
+
+    It also keeps Ctrl-C out of the manager's entry and exit, where it would leave a nursery open.
+    """
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
         self._manager = manager
 
+    @trio.lowlevel.enable_ki_protection
     async def __aenter__(self) -> T:
         self._check_first_use()
         return await self._manager.__aenter__()
 
+    @trio.lowlevel.enable_ki_protection
     async def __aexit__(self, *exc_info: Any) -> bool | None:
         return await self._manager.__aexit__(*exc_info)  # noqa: ASYNC102 - it only forwards
 

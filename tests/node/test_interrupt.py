@@ -1,11 +1,15 @@
 """Ctrl-C in a program that has a node."""
 
 import sys
+from contextlib import _AsyncGeneratorContextManager
 
 import pytest
+import trio
 
 from barnacle_trio import PeerDown, open_node
+from barnacle_trio.testing import open_memory_nodes
 from tests.lab.interrupts import PROGRAMS, interrupts
+from tests.support import busy_program
 from tests.support.beam import COOKIE, unique
 from tests.support.platforms import needs_posix
 from tests.support.process import run_program, until
@@ -53,3 +57,32 @@ async def test_interrupt_while_a_message_is_read_ends_with_a_goodbye(direction):
 async def test_busy_workers_and_callers_end_cleanly():
     trial = await interrupts(count=len(PROGRAMS))
     assert not trial.missed_goals(), trial.history
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [(trio.Event, "wait"), (_AsyncGeneratorContextManager, "__aexit__")],
+    ids=["the wait for an event", "the exit of a block"],
+)
+async def test_calls_protect_the_steps_that_an_interrupt_would_corrupt(owner, method, monkeypatch):
+    """Trio's state is corrupt if these end halfway, and they do not protect themselves."""
+    original = getattr(owner, method)
+    unprotected = set()
+
+    def record(*arguments):
+        if not trio.lowlevel.currently_ki_protected():
+            unprotected.add(sys._getframe(1).f_code.co_qualname)
+        return original(*arguments)
+
+    async with (
+        open_memory_nodes("caller@memory", "worker@memory") as (caller, worker),
+        trio.open_nursery() as nursery,
+    ):
+        await caller.connect(worker.name)
+        await nursery.start(worker.serve, *busy_program.SERVED)
+        with monkeypatch.context() as patch:
+            patch.setattr(owner, method, record)
+            for function in busy_program.USED:
+                await busy_program.use(caller, function)
+        nursery.cancel_scope.cancel()
+    assert not unprotected

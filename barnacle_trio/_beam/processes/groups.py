@@ -508,6 +508,7 @@ class GroupChanges:
     def __aiter__(self) -> GroupChanges:
         return self
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def __anext__(self) -> GroupChange:
         self._thread.check()
         subscribers = self._scope.subscribers

@@ -259,6 +259,7 @@ class Feeder:
         self._is_reader_waiting = True
         self._notify()
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def _wait_for_change(self) -> None:
         self._changed = trio.Event()
         await self._changed.wait()

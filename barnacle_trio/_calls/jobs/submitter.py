@@ -207,6 +207,7 @@ class Submitter:
         async with slot_released():
             return await self._wait_for(job, caller)
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def _wait_for(self, job: PendingJob, caller: _SingleJob) -> Job:
         try:
             self.submit(job, self._clock.current_time())
@@ -309,6 +310,7 @@ class Submitter:
                 self._endpoint.close(exit_signal.reason)
                 self._endpoint = Endpoint(self._processes, self._nursery, None)
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C belongs to the program's tasks.
     async def _watch_group(self, group: Any) -> None:
         try:
             async for _change in self._scope.changes(group, max_wait=MAX_DISCOVERY_WAIT):
@@ -323,6 +325,7 @@ class Submitter:
         except trio.ClosedResourceError:
             pass
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C belongs to the program's tasks.
     async def _watch_related(self, name: str) -> None:
         group = protocol.queue_group(name)
         with suppress(trio.ClosedResourceError):

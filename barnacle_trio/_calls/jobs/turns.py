@@ -191,6 +191,7 @@ class RunningTurn:
         self.resume()  # A job has no slot while any of its tasks waits for jobs.
         self._output.wake()
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None:
         """Wait until the job has a slot again, after one of its tasks has awaited nested jobs.
 

@@ -274,6 +274,7 @@ class CallJob:
             self._submitter.record_result(self._job, failure)
         self.cancel()
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def wait(self) -> Job:
         """Submit the job, and return it when it has finished. If cancelled, cancel the job.
 

@@ -6,6 +6,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from functools import partial
 from typing import Any
 
+import trio
+
 from barnacle_trio._base.background import open_background
 from barnacle_trio._base.blocks import Block
 from barnacle_trio._base.errors import copy_exception
@@ -77,6 +79,7 @@ class CallFeeder(Feeder):
         if min(options.timeout, options.start_timeout) < math.inf:
             self._timeouts = BlockTimeouts(self._submitter, caller, definition, options)
 
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C belongs to the program, and to its iterable.
     async def run(self, arguments: Arguments) -> None:
         async with open_background("run_many") as nursery:
             if self._timeouts is not None:

@@ -80,6 +80,7 @@ class StreamAttempt:
         context.run(self._job.start, self._on_job_done)
         await trio.lowlevel.cancel_shielded_checkpoint()
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def wait_for_worker(self) -> None:
         """Wait until some worker serves the function, even if it has no free slot.
 
@@ -98,6 +99,7 @@ class StreamAttempt:
         if self._error is not None and type(self._error) not in (ProcessDown, RemoteError):
             raise self._error
 
+    @trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
     async def wait_for_reader(self) -> StreamReader:
         """Wait until the stream has started, and return its reader, or raise the job's error."""
         await self._is_settled.wait()
