@@ -54,28 +54,40 @@ cdef inline void copy_bytes(unsigned char* to, const unsigned char* source, size
         memcpy(to, source, size)
 
 
-cdef inline bint append_bytes(EncodeBuffer* w, const void* source, Py_ssize_t size) noexcept:
+cdef inline void store_u32(unsigned char* q, uint32_t word) noexcept:
+    q[0], q[1], q[2], q[3] = word >> 24, (word >> 16) & 255, (word >> 8) & 255, word & 255
+
+
+cdef inline unsigned char* extend(EncodeBuffer* w, Py_ssize_t size) noexcept:
+    """Add ``size`` bytes for the caller to fill. Returns their address, or NULL if `grow` fails."""
     if size > w.capacity - w.size and not grow(w, size):
-        return False
-    copy_bytes(w.p + w.size, <const unsigned char*>source, size)
+        return NULL
     w.size += size
+    return w.p + w.size - size
+
+
+cdef inline bint append_bytes(EncodeBuffer* w, const void* source, Py_ssize_t size) noexcept:
+    cdef unsigned char* q = extend(w, size)
+
+    if q is NULL:
+        return False
+    copy_bytes(q, <const unsigned char*>source, size)
+    return True
+
+
+cdef inline bint append_word(EncodeBuffer* w, unsigned char tag, uint32_t word) noexcept:
+    cdef unsigned char* q = extend(w, 5)
+
+    if q is NULL:
+        return False
+    q[0] = tag
+    store_u32(q + 1, word)
     return True
 
 
 cdef inline bint append_header(EncodeBuffer* w, unsigned char tag, Py_ssize_t size) noexcept:
     """Append a tag and a 32-bit size."""
-    cdef unsigned char* q
-
-    if size > <Py_ssize_t>0x7FFFFFFF or (5 > w.capacity - w.size and not grow(w, 5)):
-        return False
-    q = w.p + w.size
-    q[0] = tag
-    q[1] = (size >> 24) & 255
-    q[2] = (size >> 16) & 255
-    q[3] = (size >> 8) & 255
-    q[4] = size & 255
-    w.size += 5
-    return True
+    return size <= <Py_ssize_t>0x7FFFFFFF and append_word(w, tag, size)
 
 
 cdef inline bint append_wire(EncodeBuffer* w, bytes wire) noexcept:
@@ -106,10 +118,8 @@ cdef bint write_value(EncodeBuffer* w, object term) except -1:
     cdef object kind = type(term), key, value
     cdef Py_ssize_t size = 0, i
     cdef const char* text
-    cdef unsigned char scratch[9]
+    cdef unsigned char scratch[2]
     cdef long long number
-    cdef uint64_t bits
-    cdef double real
     cdef int overflow = 0, key_flags = 0
 
     if kind is atom_type:
@@ -205,14 +215,7 @@ cdef bint write_value(EncodeBuffer* w, object term) except -1:
         return append_bytes(w, b"w\3nil", 5)
 
     if kind is float:
-        real = term
-        if not isfinite(real):
-            return False
-        memcpy(&bits, &real, 8)
-        scratch[0] = NEW_FLOAT_EXT
-        for i in range(8):
-            scratch[1 + i] = (bits >> (56 - 8 * i)) & 255
-        return append_bytes(w, scratch, 9)
+        return append_float(w, term)
 
     if kind is reference_type or kind is port_type or kind is export_type or kind is fun_type:
         return append_wire(w, term.wire)
@@ -269,7 +272,7 @@ cdef inline bint append_integer(EncodeBuffer* w, long long number) noexcept:
         scratch[1] = <unsigned char>number
         return append_bytes(w, scratch, 2)
     if -0x80000000LL <= number <= 0x7FFFFFFFLL:
-        return append_int32(w, <int32_t>number)
+        return append_word(w, INTEGER_EXT, <uint32_t>number)
     if number < -0x7FFFFFFFFFFFFFFFLL or not w.allows_bignums:
         return False
     scratch[0] = SMALL_BIG_EXT
@@ -284,16 +287,17 @@ cdef inline bint append_integer(EncodeBuffer* w, long long number) noexcept:
     return append_bytes(w, scratch, 3 + size)
 
 
-cdef inline bint append_int32(EncodeBuffer* w, int32_t number) noexcept:
-    cdef uint32_t bits = <uint32_t>number
-    cdef unsigned char scratch[5]
+cdef inline bint append_float(EncodeBuffer* w, double number) noexcept:
+    cdef unsigned char* q = extend(w, 9) if isfinite(number) else NULL
+    cdef uint64_t bits
 
-    scratch[0] = INTEGER_EXT
-    scratch[1] = bits >> 24
-    scratch[2] = (bits >> 16) & 255
-    scratch[3] = (bits >> 8) & 255
-    scratch[4] = bits & 255
-    return append_bytes(w, scratch, 5)
+    if q is NULL:
+        return False
+    memcpy(&bits, &number, 8)
+    q[0] = NEW_FLOAT_EXT
+    store_u32(q + 1, bits >> 32)
+    store_u32(q + 5, <uint32_t>bits)
+    return True
 
 
 cdef inline bint append_binary(EncodeBuffer* w, const char* text, Py_ssize_t size) noexcept:

@@ -147,7 +147,8 @@ cdef class Step:
             return self.loop.write(packer, item)
         elif self.scalar is float:
             if type(item) is not float or not isfinite(item):
-                item = self.convert(item)
+                return write_value(&packer.buffer, self.convert(item))
+            return append_float(&packer.buffer, item)
         elif self.scalar is not str or type(item) is not str:
             return False
         elif len(<str>item) >= MIN_COUNTED_BYTES:
@@ -201,11 +202,9 @@ cdef struct LocalItems:
 
 cdef inline PyObject** new_items(Py_ssize_t count, LocalItems* local) except NULL:
     cdef PyObject** items
-    cdef Py_ssize_t i
 
     if count <= MAX_LOCAL_ITEMS:
-        for i in range(count):
-            local.items[i] = NULL
+        memset(local, 0, sizeof(LocalItems))  # A constant size is several times faster.
         return local.items
     items = <PyObject**>PyMem_Calloc(count, sizeof(PyObject*))
     if items is NULL:

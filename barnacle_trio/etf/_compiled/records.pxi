@@ -124,38 +124,44 @@ cdef class RecordDumper(RecordLoop):
         return self.write_map(packer, value, None)
 
     cdef bint write_map(self, Packer* packer, object value, NamedRecordLoop named) except -1:
-        cdef LocalItems local
-        cdef PyObject** items = new_items(self.size, &local)
         cdef EncodeBuffer* w = &packer.buffer
         cdef bytes flags
+        cdef dict source
         cdef bint has_last_entry
         cdef Step field
+
+        if not self.has_class(value) or (self.check is not None and self.may_fail_check(value)):
+            return False
+        source = self.dict_of(value)
+        flags = None if self.unset is None else self.unset_flags(value)
+        has_last_entry = flags is not None or named is not None
+        if not open_packed(packer, MAP_EXT, self.size + has_last_entry, 2 * self.size):
+            return False
+        for field in self.fields:
+            item = getattr(value, field.name) if source is None else source[field.name]
+            if not append_bytes(w, field.key_text, field.key_size) or not field.write(packer, item):
+                return False
+        if named is not None:
+            if not append_entry(w, named.key, named.label_for(flags)):
+                return False
+        elif flags is not None and not append_entry(w, self.flags_key, flags):
+            return False
+        w.depth += 1
+        return True
+
+    cdef inline bint has_class(self, object value) noexcept:
         cdef Py_ssize_t i
 
-        try:
-            if not self.read_fields(value, items):
-                return False
-            if self.check is not None and self.may_fail_check(value):
-                return False
-            flags = None if self.unset is None else self.unset_flags(value)
-            has_last_entry = flags is not None or named is not None
-            if not open_packed(packer, MAP_EXT, self.size + has_last_entry, 2 * self.size):
-                return False
-            for i in range(self.size):
-                field = <Step>self.fields[i]
-                if not append_bytes(w, field.key_text, field.key_size):
-                    return False
-                if not field.write(packer, <object>items[i]):
-                    return False
-            if named is not None:
-                if not append_entry(w, named.key, named.label_for(flags)):
-                    return False
-            elif flags is not None and not append_entry(w, self.flags_key, flags):
-                return False
-            w.depth += 1
-            return True
-        finally:
-            free_items(items, self.size)
+        for i in range(len(self.classes)):
+            if <PyObject*>Py_TYPE(value) == PyTuple_GET_ITEM(self.classes, i):
+                return True
+        return False
+
+    cdef inline dict dict_of(self, object value):
+        """Return the dict that has the fields of a record, or None if they are attributes."""
+        if self.has_plain_fields:
+            return <dict?>get_slot(value, "__dict__")
+        return <dict?>value if self.is_dict else None
 
     cdef bint may_fail_check(self, object value) except -1:
         """Return False if the record certainly passes its check, to save the call."""
@@ -174,17 +180,11 @@ cdef class RecordDumper(RecordLoop):
         """Read all fields of an instance. Returns False to decline."""
         cdef Py_ssize_t i
 
-        for cls in self.classes:
-            if type(value) is cls:
-                break
-        else:
+        if not self.has_class(value):
             return False
-
         try:
-            if self.has_plain_fields:
-                return self.read_dict(<dict?>get_slot(value, "__dict__"), items) >= 0
-            if self.is_dict:
-                return self.read_dict(<dict?>value, items) >= 0
+            if (source := self.dict_of(value)) is not None:
+                return self.read_dict(source, items) >= 0
             for i in range(self.size):
                 set_item(items, i, getattr(value, (<Step>self.fields[i]).name))
         except Exception:
