@@ -44,7 +44,10 @@ def _separations(overlap, faults):
     begin = overlap.second.begin
     if not _periods(faults, ["cut", "frozen", "blocked"], overlap.end - MEETING_TIME, overlap.end):
         return []
-    return _periods(faults, ["cut"], begin - MEETING_TIME, begin, _hosts(overlap))
+    # Nodes cannot meet again while one of them is paused.
+    pauses = _periods(faults, ["frozen", "blocked"], begin - REDIAL_TIME, begin, _hosts(overlap))
+    since = min([begin - MEETING_TIME, *(pause.begin for pause in pauses)])
+    return _periods(faults, ["cut"], since, begin, _hosts(overlap))
 
 
 def _visible(faults, at):
@@ -70,13 +73,15 @@ def is_paused_during_cut(overlap, faults):
     return any(
         cut.begin + KEEP_TIME <= overlap.second.begin
         for pause in pauses
-        for cut in _periods(faults, ["cut"], pause.begin, pause.end, host)
+        for cut in _periods(faults, ["cut"], pause.begin - NOTICE_TIME, pause.end, host)
     )
 
 
 def is_paused_after_reset(overlap, faults):
     """The older owner was paused until its grants had run out, and stopped soon afterwards."""
-    host = {overlap.first.owner.basename}
+    # The older owner of a shard can be the later one to open a key, for a call that has waited.
+    is_key = overlap.first.resource.startswith("key")
+    host = _hosts(overlap) if is_key else {overlap.first.owner.basename}
     pauses = _periods(faults, ["frozen", "blocked"], overlap.end - REDIAL_TIME, overlap.end, host)
     return any(
         reset.begin + KEEP_TIME <= min(overlap.second.begin, pause.end + REDIAL_TIME)
