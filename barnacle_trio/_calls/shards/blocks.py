@@ -53,6 +53,7 @@ class Home(Protocol):
     def block_opened(self, block: Block) -> None: ...
     def block_broke(self, block: Block) -> None: ...
     def block_ended(self, block: Block, entry_failure: Failure | None) -> None: ...
+    def report_if_cancelled(self) -> None: ...
 
 
 class Block:
@@ -218,6 +219,7 @@ class BlockTable:
     def _on_end(self, block: Block, failure: Failure | None) -> None:
         key, shard = block.key, block.shard
         block.ending()
+        shard.report_if_cancelled()
         del self.blocks[key], shard.blocks[block]
         self.openings.pop(block, None)
         if self._is_stopped and not self.blocks:

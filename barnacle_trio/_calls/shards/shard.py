@@ -381,6 +381,11 @@ class Shard:
 
         await self._wait(self._has_ended, deadline)
 
+    def report_if_cancelled(self) -> None:
+        """Call this from a block's task. A drain's cancellation can reach it before `_own`."""
+        if trio.current_effective_deadline() == -math.inf:
+            self._report_blocker()
+
     def _report_blocker(self) -> None:
         """Log a key for which a hand-over stops waiting."""
         was_aborted = self._abort_scope is not None and self._abort_scope.cancel_called

@@ -261,8 +261,9 @@ async def test_exit_runs_although_a_call_outlasts_the_grace(method, autojump_clo
         assert journal.steps() == [("enter", A), ("exit", A)]
 
 
+@pytest.mark.parametrize("_attempt", range(5))  # Trio runs the cancelled tasks in any order.
 @pytest.mark.parametrize("method", ["drain", "cordon"])
-async def test_hanging_exit_does_not_outlast_the_grace(method, autojump_clock, caplog):
+async def test_hanging_exit_does_not_outlast_the_grace(method, _attempt, autojump_clock, caplog):
     journal = Journal()
     key = key_of(A, [A, B])
     async with open_pair(slow_exit(journal, 1000), serving=2) as (_nursery, a, b, _serve):
