@@ -382,7 +382,7 @@ class Shard:
         await self._wait(self._has_ended, deadline)
 
     def report_if_cancelled(self) -> None:
-        """Call this from a block's task. A drain's cancellation can reach it before `_own`."""
+        """Log a key as a drain cancels its block, which can end before the task of `_own` runs."""
         if trio.current_effective_deadline() == -math.inf:
             self._report_blocker()
 
