@@ -219,7 +219,8 @@ class Publisher:
             await trio.lowlevel.checkpoint()
             if name not in self._node.nodes.value | self._node.hidden_nodes.value:
                 return  # The node has disconnected, so its adapter has left the group.
-            await self._node.send(adapter, message)
+            # Not `Node.send`: the error of a drain would reach the caller in an exception group.
+            await self._runtime.messaging.send(adapter, message)
         except trio.Cancelled:
             self._notices.report_cancelled_broadcast(adapter, topic)
             raise

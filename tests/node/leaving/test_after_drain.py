@@ -6,7 +6,7 @@ import anyio
 import pytest
 import trio
 
-from barnacle_trio import ConnectError, open_barnacle
+from barnacle_trio import ConnectError, open_barnacle, open_pubsub
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
@@ -83,16 +83,24 @@ async def test_running_tasks_can_be_cancelled_after_drain(autojump_clock):
     assert failures
 
 
-async def check_sends_around_the_goodbye():
+async def send(node, dest, term):
+    await node.send(dest, term)
+
+
+async def send_nowait(node, dest, term):
+    node.send_nowait(dest, term)
+
+
+async def check_sends_around_the_goodbye(method):
     sent = 0
 
     async def keep_sending():
         nonlocal sent
-        with suppress(ConnectError, trio.ClosedResourceError):
+        with suppress(ConnectError, trio.ClosedResourceError, trio.WouldBlock):
             while True:
                 await anyio.lowlevel.checkpoint()
                 if phase.is_delivering:
-                    await a.send(box.pid, sent)
+                    await method(a, box.pid, sent)
                     sent += 1
 
     async with open_memory_nodes(A, B) as (a, b), b.open_mailbox() as box:
@@ -104,10 +112,29 @@ async def check_sends_around_the_goodbye():
         assert len(box) >= sent > 0  # The message that raised may have arrived.
 
 
-async def test_send_that_returns_during_a_drain_is_delivered():
-    await check_sends_around_the_goodbye()
+@pytest.mark.parametrize("method", [send, send_nowait])
+async def test_send_that_returns_during_a_drain_is_delivered(method):
+    await check_sends_around_the_goodbye(method)
 
 
+@pytest.mark.parametrize("method", [send, send_nowait])
 @in_loop
-async def test_send_that_returns_during_a_drain_is_delivered_on_asyncio():
-    await check_sends_around_the_goodbye()
+async def test_send_that_returns_during_a_drain_is_delivered_on_asyncio(method):
+    await check_sends_around_the_goodbye(method)
+
+
+async def test_broadcast_after_the_goodbye_raises_no_exception_group():
+    async with (
+        open_memory_nodes(A, B) as (a, b),
+        open_pubsub(a, "app") as pubsub,
+        open_pubsub(b, "app"),
+        trio.open_nursery() as nursery,
+    ):
+        await a.connect(B)
+        await pubsub.broadcast("topic", "before")
+        nursery.start_soon(a.drain, 0.01)
+        while not runtime_of(a).phase.is_saying_goodbye:  # noqa: ASYNC110 - it lasts a few passes
+            await trio.lowlevel.checkpoint()
+
+        with pytest.raises(trio.ClosedResourceError, match="has drained"):
+            await pubsub.broadcast("topic", "after")
