@@ -19,8 +19,9 @@ type FilePath = str | Path
 type TlsVersion = Literal["1.2", "1.3"]
 
 # The dashes of PEM, the same in Base64, or the body of a key. That begins with an ASN.1 sequence,
-# and has at least 64 characters, of which `Path` removes some slashes.
-_KEY_TEXT = re.compile(r"-----(BEGIN|END)|LS0t|(?<![A-Za-z0-9/])M[C-I][A-Za-z0-9+/]{54}")
+# and has at least 64 characters, of which `Path` removes some slashes. On Windows, the others
+# become backslashes.
+_KEY_TEXT = re.compile(r"-----(BEGIN|END)|LS0t|(?<![A-Za-z0-9/\\])M[C-I][A-Za-z0-9+/\\]{54}")
 
 
 @dataclass(frozen=True)

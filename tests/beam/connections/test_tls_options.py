@@ -4,7 +4,7 @@ import base64
 import re
 import ssl
 from dataclasses import replace
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
 import pytest
 import trustme
@@ -289,6 +289,15 @@ def test_key_in_place_of_its_path(tmp_path, rewrite, kind):
     message = "^the TLS option key must be the path of a PEM file, not its content$"
     with pytest.raises(ConfigurationError, match=message):
         TlsOptions("node.pem", key, "ca.pem")
+
+
+def test_key_in_a_windows_path():
+    body = "MIGH" + "Ab/9" * 30
+    with pytest.raises(ConfigurationError, match=r"not its content$"):
+        TlsOptions("node.pem", PureWindowsPath(body), "ca.pem")
+
+    folders = PureWindowsPath("C:/MDaemon", *["certificates"] * 5)
+    assert TlsOptions("node.pem", folders, "ca.pem").key == folders
 
 
 def test_long_path_is_not_mistaken_for_a_key(tmp_path):
