@@ -7,10 +7,12 @@ from barnacle_trio._node.setup import MESSAGE_OVERHEAD_BYTES
 from tests.cli import served
 from tests.support.beam import COOKIE, unique
 from tests.support.cli_lab import assert_fails, barnacle
+from tests.support.platforms import needs_posix
 
 pytestmark = pytest.mark.real_time
 
 
+@needs_posix("a command line of over 32 kB")
 @pytest.mark.parametrize(
     ("text", "size", "warns"),
     [

@@ -152,7 +152,8 @@ def test_unusable_module(write_modules, source, target, message):
 
 async def test_hidden_module_is_named(tmp_path):
     (tmp_path / "queue.py").touch()
-    async with running("serve", "queue", cwd=tmp_path) as worker:
+    env = environ(PYTHONSAFEPATH="1")  # Like the command, unlike `python -m`.
+    async with running("serve", "queue", cwd=tmp_path, env=env) as worker:
         result = await worker.end(None)
     assert_fails(result, 2, f"rename {tmp_path / 'queue.py'}", queue.__file__)
 

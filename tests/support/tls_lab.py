@@ -95,8 +95,10 @@ class Lab:
             [Path(tls.cert).stem, *versions, f"{verify:d}{client_cert:d}{renew_keys:d}"]
         )
         optfile = self.folder / f"{kind}.conf"
-        cert_options = f'{{certfile, "{tls.cert}"}}, {{keyfile, "{tls.key}"}}'
-        common = f'{{cacertfile, "{tls.ca}"}}'
+        # In Erlang's strings, a backslash starts an escape.
+        cert, key, ca = (Path(path).as_posix() for path in (tls.cert, tls.key, tls.ca))
+        cert_options = f'{{certfile, "{cert}"}}, {{keyfile, "{key}"}}'
+        common = f'{{cacertfile, "{ca}"}}'
         common += ", {verify, verify_peer}" if verify else ", {verify, verify_none}"
         if versions:
             common += f", {{versions, [{', '.join(f'{version!r}' for version in versions)}]}}"

@@ -10,6 +10,7 @@ import trio
 from barnacle_trio import ConfigurationError, ConversionError, RemoteError, blocking, remote
 from barnacle_trio.testing import open_client
 from tests.blocking.programs import client_threads
+from tests.support.platforms import needs_posix
 
 
 @dataclass
@@ -38,6 +39,7 @@ def look_up(order):
     return {"fig": 3}[order.items.pop()]
 
 
+@needs_posix("a `socketpair` that does not connect")
 def test_calls_and_streams_need_no_network(monkeypatch):
     monkeypatch.setenv("BARNACLE_STRATEGY", "not a strategy")
     monkeypatch.setattr(socket.socket, "connect", None)

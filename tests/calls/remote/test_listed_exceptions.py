@@ -1,6 +1,6 @@
 """Exceptions in `raises` arrive intact, also those of Django, Werkzeug and pydantic."""
 
-import errno
+import os
 import pickle  # noqa: TID251 - only the tests' own pickles are loaded
 import subprocess
 import traceback
@@ -58,7 +58,7 @@ def notes(error):
     ("error", "fields"),
     [
         (raised_by(Path("no-such-file").read_text), ("errno", "strerror", "filename")),
-        (OSError(errno.EXDEV, "other device", "a", None, b"b"), ("filename", "filename2")),
+        (raised_by(os.rename, "no-such-file", b"b"), ("filename", "filename2")),
         (raised_by(__import__, "no_such_module"), ("name", "msg")),
         (raised_by(getattr, trio.Lock(), "colour"), ("name",)),
         (raised_by(compile, "1 +", "sum.py", "eval"), ("filename", "lineno", "text")),

@@ -82,8 +82,8 @@ def kill_most(replicas):
 
 
 @contextmanager
-def signal_owner(number, replicas):
-    replicas.send_signal("a", number)
+def signal_owner(name, replicas):
+    replicas.send_signal("a", signal.Signals[name])  # Windows also imports this, and lacks some.
     yield
 
 
@@ -101,12 +101,12 @@ FAULTS = {
     "freeze": Fault(freeze, AFTER_SILENCE, moves_work=True),
     "kill": Fault(kill, AFTER_EXIT, moves_work=True),
     "kill-most": Fault(kill_most, AFTER_EXIT, moves_work=True),
-    "drain": Fault(partial(signal_owner, signal.SIGTERM), AFTER_EXIT, moves_work=True),
+    "drain": Fault(partial(signal_owner, "SIGTERM"), AFTER_EXIT, moves_work=True),
     "outage": Fault(split, 5),
     "loss": Fault(lose_packets, 30),
     "link": Fault(cut_link, 30),
-    "gil": Fault(partial(signal_owner, signal.SIGUSR1), 6),
-    "block": Fault(partial(signal_owner, signal.SIGUSR2), 20),
+    "gil": Fault(partial(signal_owner, "SIGUSR1"), 6),
+    "block": Fault(partial(signal_owner, "SIGUSR2"), 20),
 }
 
 

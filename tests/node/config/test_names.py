@@ -108,7 +108,7 @@ async def test_own_host_falls_back_to_loopback(monkeypatch, host):
     monkeypatch.setattr(socket, "gethostname", lambda: "Laptop.invalid")
     if "." in host:
         assert await resolve_host(host) == ["127.0.0.1"]
-    with pytest.raises(OSError, match="not known"):
+    with pytest.raises(socket.gaierror):
         await resolve_host("desktop.invalid")
     name = unique("own", "Laptop.invalid")
     async with open_node(name, cookie=COOKIE) as one, open_node(unique("b"), cookie=COOKIE) as two:
