@@ -215,8 +215,11 @@ class StatusCollector:
 
     def _check_health(self, now: float) -> None:
         for connection in self._peers.remote():
+            was_undelivered = connection.health.undelivered
             if connection.update_health(now):
                 self.overview.update_peer(connection.peer.name)
+            elif connection.health.undelivered and not was_undelivered:
+                self.overview.log_undelivered(connection.peer.name)
 
     def connections(self) -> Iterator[Connection]:
         """Return the connections to peers, excluding tools that only inspect this node."""
