@@ -83,7 +83,8 @@ def kill_most(replicas):
 
 @contextmanager
 def signal_owner(name, replicas):
-    replicas.send_signal("a", signal.Signals[name])  # Windows also imports this, and lacks some.
+    # By name, because Windows lacks some of these signals, but imports this module.
+    replicas.send_signal("a", signal.Signals[name])
     yield
 
 

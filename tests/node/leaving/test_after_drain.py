@@ -7,9 +7,11 @@ import pytest
 import trio
 
 from barnacle_trio import ConnectError, open_barnacle, open_pubsub
+from barnacle_trio._beam.connections.peers import ConnectionManager
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
+from tests.support.process import until
 
 A, B = "a@127.0.0.1", "b@127.0.0.1"
 
@@ -123,7 +125,14 @@ async def test_send_that_returns_during_a_drain_is_delivered_on_asyncio(method):
     await check_sends_around_the_goodbye(method)
 
 
-async def test_broadcast_after_the_goodbye_raises_no_exception_group():
+async def test_broadcast_after_the_goodbye_raises_no_exception_group(autojump_clock, monkeypatch):
+    say_goodbye = ConnectionManager.say_goodbye
+
+    async def say_goodbye_slowly(*arguments):
+        await trio.sleep(1)
+        await say_goodbye(*arguments)
+
+    monkeypatch.setattr(ConnectionManager, "say_goodbye", say_goodbye_slowly)
     async with (
         open_memory_nodes(A, B) as (a, b),
         open_pubsub(a, "app") as pubsub,
@@ -133,8 +142,7 @@ async def test_broadcast_after_the_goodbye_raises_no_exception_group():
         await a.connect(B)
         await pubsub.broadcast("topic", "before")
         nursery.start_soon(a.drain, 0.01)
-        while not runtime_of(a).phase.is_saying_goodbye:  # noqa: ASYNC110 - it lasts a few passes
-            await trio.lowlevel.checkpoint()
+        await until(lambda: runtime_of(a).phase.is_saying_goodbye)
 
         with pytest.raises(trio.ClosedResourceError, match="has drained"):
             await pubsub.broadcast("topic", "after")
