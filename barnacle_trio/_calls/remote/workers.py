@@ -2,13 +2,9 @@
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._calls.jobs.protocol import SCOPE
-from barnacle_trio.etf import Atom
 from .directory import group_of
 from .function import definition_of
 from .host import Host
-
-# Only nodes of version 2.0.0 read this group. Later ones use the drain notice of the connection.
-DRAINING_GROUP = (Atom("barnacle_jobs"), Atom("draining"))
 
 
 async def find_workers(host: Host, function: object) -> list[NodeName]:
@@ -24,9 +20,3 @@ async def find_workers(host: Host, function: object) -> list[NodeName]:
     if host.processes.phase.handing_over.is_set():
         serving.discard(host.name)
     return sorted(name for name in serving if not host.peers.is_draining(name))
-
-
-def announce_drain(host: Host) -> None:
-    """Tell the peers of version 2.0.0 that this node is draining."""
-    scope = host.groups.scope(SCOPE)
-    scope.join(scope.pid, DRAINING_GROUP)
