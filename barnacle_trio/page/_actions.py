@@ -56,10 +56,7 @@ class PeerControls:
         self._name = name
 
     def offered(self, status: dict[str, Any]) -> list[str]:
-        is_cordoned = status["node"].get("cordoned")
-        if is_cordoned is None:  # Version 2.0.0 has no cordons.
-            return []
-        return ["uncordon" if is_cordoned else "cordon"]
+        return ["uncordon" if status["node"]["cordoned"] else "cordon"]
 
     async def run(self, command: dict[str, Any], _by: str, _nursery: trio.Nursery, /) -> str:
         try:

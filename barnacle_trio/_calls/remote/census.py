@@ -90,7 +90,7 @@ class Census:
     async def ask(self, peer: NodeName, group: Atom, in_question: Collection[NodeName]) -> Report:
         """Return a peer's report, without the workers that this node is connected to.
 
-        It is empty if the peer is lost, is a BEAM node, or runs 2.0.0.
+        It is empty if the peer is lost, or is a BEAM node.
         """
         request = (group, sorted(in_question)[:MAX_NAMES])
         with suppress(ProcessDown, ConnectError):

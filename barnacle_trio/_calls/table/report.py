@@ -187,13 +187,11 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             rows = _rows(fields["declared"], MAX_FUNCTIONS, _text, _text, _count)
             declared = [Declared(*row) for row in rows]
 
-        # Version 2.0.0 does not send the last two columns.
-        rows = _rows(fields["activity"], max_rows, *_ACTIVITY_COLUMNS, optional=2)
+        rows = _rows(fields["activity"], max_rows, *_ACTIVITY_COLUMNS)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]
-        # Version 2.0.0 does not send this key.
-        rows = _rows(fields.get("lost", []), MAX_LOST_FUNCTIONS, _text, _text, _number)
+        rows = _rows(fields["lost"], MAX_LOST_FUNCTIONS, _text, _text, _number)
         lost = tuple(Lost(*row) for row in rows)
         return Report(
             digest,
@@ -209,13 +207,12 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
         raise ValueError("malformed report") from error
 
 
-def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any], optional: int = 0) -> list[Any]:
+def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any]) -> list[Any]:
     """Check each value with the function for its column. A later release may add columns."""
     if type(rows) is not list or len(rows) > max_rows:
         raise ValueError(f"expected a list of at most {max_rows} rows")
-    required = len(columns) - optional
-    if any(len(row) < required for row in rows):
-        raise ValueError(f"expected {required} values in each row")
+    if any(len(row) < len(columns) for row in rows):
+        raise ValueError(f"expected {len(columns)} values in each row")
     return [[check(value) for check, value in zip(columns, row, strict=False)] for row in rows]
 
 

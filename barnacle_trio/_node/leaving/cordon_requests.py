@@ -84,7 +84,7 @@ async def _request(call: Call, name: str, request: Any, duration: float) -> Any:
             return result
         case (Atom("error"), Atom() as reason) if reason in _REFUSALS:
             raise CordonRefused(f"{name} {_REFUSALS[reason]}")
-    raise CordonRefused(f"{name} does not support cordons: it needs barnacle-trio 3.0 or later")
+    raise CordonRefused(f"{name} sent an unknown reply: upgrade barnacle-trio here")
 
 
 class CordonService:

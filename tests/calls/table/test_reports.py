@@ -30,11 +30,6 @@ def test_report_survives_encoding():
     assert decode_report(short, {REPORT.digest: [EMBED]}, 10) == REPORT
 
 
-def test_activity_of_version_2_lacks_the_last_columns():
-    fields = json.loads(encode_report(REPORT, with_declared=True)) | {"activity": [BUSY[:-2]]}
-    assert decode_report(json.dumps(fields).encode(), {}, 10) == REPORT
-
-
 def test_problem_with_long_paths_keeps_its_end():
     text = f"a call in {'/folder' * 40} waits for one in {'/folder' * 40}: raise max_concurrent"
     report = Report.create([EMBED], [BUSY._replace(problems=[("deadlock", text)])], [])
@@ -49,7 +44,7 @@ def test_problem_with_long_paths_keeps_its_end():
         {"declared": None},
         {"declared": [[1, "", 1]]},
         {"declared": [EMBED] * (MAX_FUNCTIONS + 1)},
-        {"activity": [BUSY[:-3]]},
+        {"activity": [BUSY[:-1]]},
         {"activity": [BUSY._replace(rate=float("nan"))]},
         {"activity": [BUSY._replace(errors=10**400)]},
         {"activity": [BUSY._replace(run_times=[(1, 1)] * 100)]},
@@ -171,7 +166,7 @@ def test_headline_of_node_without_peers(workers, text):
     assert snapshot["headline"] == {**headline, "text": text}
 
 
-def test_lost_functions_are_optional_and_limited():
+def test_lost_functions_are_limited():
     report = REPORT._replace(lost=(Lost("mail", "mailer@h", 5.0),))
     fields = json.loads(encode_report(report, with_declared=True))
     assert decode_report(json.dumps(fields).encode(), {}, 10) == report
@@ -179,6 +174,3 @@ def test_lost_functions_are_optional_and_limited():
     fields["lost"] *= 101
     with pytest.raises(ValueError, match="at most 100 rows"):
         decode_report(json.dumps(fields).encode(), {}, 10)
-
-    del fields["lost"]
-    assert decode_report(json.dumps(fields).encode(), {}, 10) == REPORT
