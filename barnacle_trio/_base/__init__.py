@@ -16,7 +16,7 @@ tasks             `background.py` runs them during a block, `values.py` lets the
                   and `soon.py` calls a function without one; `real_clock.py` is the clock of the
                   Trio runs that the library starts
 a call's context  `task_context.py`, `sentry.py`; `propagation.py` registers the variables that
-                  travel with a call, with the help of `context_reads.py`
+                  travel with a call
 the program       `home_thread.py`, `forks.py`, `import_hook.py`, `stop_signals.py`;
                   `anonymous_names.py` reserves a node name without a port mapper
 a node's phase    `phase.py` says whether it is running, draining or closed

@@ -1,11 +1,10 @@
 """Notices when a module has been imported."""
 
 from collections.abc import Callable
-from functools import partial
+from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Any
 
 
 class AfterImport:
@@ -25,11 +24,24 @@ class AfterImport:
         finally:
             self._modules.add(name)
 
-        loader: Any = spec and spec.loader
-        if hasattr(loader, "exec_module"):
-            loader.exec_module = partial(self._load, loader.exec_module)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _NotifyingLoader(spec, spec.loader, self._after_import)
         return spec
 
-    def _load(self, load: Callable[[ModuleType], None], module: ModuleType) -> None:
-        load(module)
+
+class _NotifyingLoader(Loader):
+    """Stands in for the loader of one module. That loader may be shared, so it is not modified."""
+
+    def __init__(self, spec: ModuleSpec, loader: Loader, after_import: Callable[[], None]) -> None:
+        self._spec = spec
+        self._loader = loader
+        self._after_import = after_import
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        return self._loader.create_module(spec)
+
+    def exec_module(self, module: ModuleType) -> None:
+        # The module may ask its loader for its source or its data files.
+        module.__loader__ = self._spec.loader = self._loader
+        self._loader.exec_module(module)
         self._after_import()

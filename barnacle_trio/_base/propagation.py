@@ -1,17 +1,15 @@
 """The context variables that travel with remote calls; `_calls.remote.propagation` sends them.
 
-A call can start before its variable is registered, because a lazy import, or an import inside a
-function, runs during the call. Its value then waits in the call's context until the registration.
+A call sets its variables when it starts. No code can set a variable later in the contexts of all of
+the call's tasks and threads, so a variable that is registered during the call is an error.
 """
 
 import sys
 from collections.abc import Mapping
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from types import ModuleType
 from typing import Any, NamedTuple
-from weakref import WeakSet, ref
 
-from .context_reads import ReadHook
 from .errors import ConfigurationError
 from .import_hook import AfterImport
 
@@ -19,19 +17,38 @@ from .import_hook import AfterImport
 variables: list[ContextVar[Any]] = []
 
 
-class _Waiting:
-    """The values of one call that had no registered variable when the call started, by name."""
+class CallValues:
+    """The values that one running call has received, by name.
 
-    __slots__ = ("__weakref__", "is_overtaken", "values")
+    Creating it sets the registered variables in the current context. Call `end` when the call ends.
+    """
+
+    __slots__ = ("_values", "_variables")
 
     def __init__(self, values: Mapping[str, str]) -> None:
-        self.values = values
-        self.is_overtaken = False  # whether one of the variables has been registered since
+        self._values = values
+        self._variables = variables.copy()
+        _running_calls.add(self)
+        # Another thread may have registered a variable before it could see this call.
+        self._variables = variables.copy()
+        _current_call.set(self)
+        set_values(values)
+
+    def end(self) -> None:
+        _running_calls.discard(self)
+
+    def is_too_late(self, variable: ContextVar[Any]) -> bool:
+        """Return whether the call has a value for a variable, but has started without it."""
+        return variable.name in self._values and variable not in self._variables
+
+    def without_variable(self) -> dict[str, str]:
+        """Return the values that had no registered variable when the call started."""
+        names = {variable.name for variable in self._variables}
+        return {name: value for name, value in self._values.items() if name not in names}
 
 
-_waiting: ContextVar[_Waiting] = ContextVar("values without a variable")
-_all_waiting: WeakSet[_Waiting] = WeakSet()  # Each lives as long as a context of its call.
-_overtaken: set[ref[_Waiting]] = set()  # The hook tests this often, and a `WeakSet` is slow.
+_running_calls: set[CallValues] = set()
+_current_call: ContextVar[CallValues] = ContextVar("values of the current call")
 
 
 def propagate_context[Value: str | None](variable: ContextVar[Value]) -> ContextVar[Value]:
@@ -45,10 +62,8 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
     on to its own calls. This applies to ``run``, ``run_many`` and ``stream`` of all nodes and
     clients in this process. Nothing travels back to the caller.
 
-    The caller and the worker must both register a variable of the same name. The worker may do so
-    during a call, as with a lazy import. The other calls that were running then get their values
-    too, which can slow this process down for up to 10 s. A thread that stays blocked for longer,
-    or such a task on uvloop, gets them only when Python code reads a context variable.
+    The caller and the worker must both register a variable of the same name. The worker must do so
+    before it serves, so import the variable's module neither lazily nor inside a function.
 
     A peer can set no other variable, but it can give this one any value, so the value is not
     authentication.
@@ -58,89 +73,57 @@ def propagate_context[Value: str | None](variable: ContextVar[Value]) -> Context
     all its calls agree.
 
     Raises:
-      ConfigurationError: ``variable`` is not a `contextvars.ContextVar`.
+      ConfigurationError: ``variable`` is not a `contextvars.ContextVar`, or a running call has a
+        value of its name, and would read the default instead.
     """
     if not isinstance(variable, ContextVar):
         # The value itself is left out, since it may be the secret that the variable holds.
         raise ConfigurationError(
             f"propagate_context() expects a contextvars.ContextVar, got {type(variable).__name__}"
         )
+
+    # A variable is registered even if it is too late, because other code may hold it, and later
+    # calls must set it. But each repetition of a failed import creates another one of its name.
+    is_first_of_name = all(other.name != variable.name for other in variables)
+    if not is_first_of_name:
+        _refuse_if_too_late(variable)
     if variable not in variables:
         variables.append(variable)
-        _reach_running_calls(variable.name)
+    _refuse_if_too_late(variable)
     return variable
 
 
+def _refuse_if_too_late(variable: ContextVar[Any]) -> None:
+    # The current call may have ended, if this is a task that it has left behind.
+    calls = [*_running_calls.copy(), _current_call.get(None)]
+    if any(call is not None and call.is_too_late(variable) for call in calls):
+        raise ConfigurationError(
+            f"the context variable {variable.name!r} is registered during a call that has a value "
+            "for it, so that call would read the default instead: import the module that registers "
+            "it at the top of the remote function's module, and not lazily"
+        )
+
+
 def current_values() -> dict[str, str]:
-    """Return the strings in the registered variables, and the waiting values, by name."""
-    return waiting_values() | {
+    """Return the strings in the registered variables, and the `unregistered_values`, by name."""
+    return unregistered_values() | {
         variable.name: str.__str__(value)  # A subclass may not be picklable.
         for variable in variables
         if isinstance(value := variable.get(None), str)
     }
 
 
-def waiting_values() -> dict[str, str]:
-    """Return the values of the current call that have no registered variable, by name."""
-    waiting = _waiting.get(None)
-    return {} if waiting is None else _without_variable(waiting.values)
+def unregistered_values() -> dict[str, str]:
+    """Return the values of the current call that it has set no variable to, by name."""
+    call = _current_call.get(None)
+    return {} if call is None else call.without_variable()
 
 
 def set_values(values: Mapping[str, str]) -> None:
-    """Set the registered variables in the current context, and let the other values wait."""
-    # In this order, no value is lost if another thread registers its variable meanwhile.
-    if unregistered := _without_variable(values):
-        _keep_waiting(unregistered)
-
+    """Set the registered variables in the current context to the values of their names."""
     for variable in variables:
         if variable.name in values:
             variable.set(values[variable.name])
-
-
-def _keep_waiting(values: Mapping[str, str]) -> None:
-    waiting = _Waiting(values)
-    _waiting.set(waiting)
-    _all_waiting.add(waiting)
-
-
-def _without_variable(values: Mapping[str, str]) -> dict[str, str]:
-    remaining = dict(values)
-    for variable in variables:
-        remaining.pop(variable.name, None)
-    return remaining
-
-
-def _reach_running_calls(name: str) -> None:
-    """Give a new variable its value in each call that has started without it."""
-    overtaken = [waiting for waiting in _all_waiting if name in waiting.values]
-    if not overtaken:
-        return
-
-    for waiting in overtaken:
-        waiting.is_overtaken = True
-        _overtaken.add(ref(waiting, _overtaken.discard))
-    _set_waiting_values()
-    if not _read_hook.install():
-        raise ConfigurationError(
-            f"the context variable {name!r} cannot get its value in the calls that are running, "
-            "because other tools occupy sys.monitoring: register it before serving functions"
-        )
-
-
-def _set_waiting_values() -> None:
-    """Give the current call's waiting values to their variables, unless the call has set those."""
-    waiting = _waiting.get(None)
-    if waiting is None or not waiting.is_overtaken:
-        return
-
-    _keep_waiting(waiting.values)  # The old object ends when every context has replaced it.
-    context = copy_context()
-    for variable in variables:
-        if variable.name in waiting.values and variable not in context:
-            variable.set(waiting.values[variable.name])
-
-
-_read_hook = ReadHook(_set_waiting_values, is_needed=lambda: bool(_overtaken))
 
 
 class Registrations(NamedTuple):

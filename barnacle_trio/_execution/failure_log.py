@@ -1,6 +1,7 @@
 """Logs the exceptions of served functions, as a web server logs those of its handlers."""
 
 import logging
+import traceback
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
@@ -59,7 +60,12 @@ class FailureLog:
         passed = self._limiter.record(kind, trio.current_time())
         if passed is not None:
             message = f"[%s] a {self._unit} failed%s"
-            context.copy().run(self._log, message, self._name, passed.note, exc_info=error)
+            try:
+                context.copy().run(self._log, message, self._name, passed.note, exc_info=error)
+            except Exception:
+                # A user's filter has failed in the call's context, which must not end the worker.
+                # `logging` reports the errors of a handler in this way.
+                traceback.print_exc()
         elif not self._has_timer:
             self._has_timer = True
             trio.lowlevel.spawn_system_task(self._log_counts_later, context=self._context.copy())

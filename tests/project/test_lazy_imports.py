@@ -11,7 +11,7 @@ from textwrap import dedent
 import pytest
 import trio
 
-from barnacle_trio import propagate_context, remote
+from barnacle_trio import RemoteError, propagate_context, remote
 from barnacle_trio._base.propagation import variables
 from tests.calls.remote.shop import read
 from tests.support.cli_lab import serving
@@ -174,6 +174,7 @@ TASKS = """
     @remote(name="whose", {options})
     {definition}
 """
+TOO_LATE = "'tenant' is registered during a call"
 PLAIN = "def whose() -> str: return current_tenant()"
 ASYNC = "async def whose() -> str: return current_tenant()"
 STREAM = "def whose() -> Iterator[str]: yield current_tenant()"
@@ -199,7 +200,7 @@ def tenant():
     ],
     ids=["thread", "process", "asyncio", "stream", "stream in a process", "async stream"],
 )
-async def test_first_calls_have_their_callers_values(
+async def test_calls_that_import_the_variable_fail(
     tmp_path, node, tenant, helper, definition, options, loop
 ):
     @remote(name="whose")
@@ -210,12 +211,9 @@ async def test_first_calls_have_their_callers_values(
 
     async def call_as(name):
         tenant.set(name)
-        if "yield" in definition:
-            [seen[name]] = await read(node, whose_stream)
-        else:
-            seen[name] = await node.run(whose)
+        with pytest.raises(RemoteError, match=TOO_LATE):
+            await (read(node, whose_stream) if "yield" in definition else node.run(whose))
 
-    seen = {}
     tasks = TASKS.format(definition=definition, options=options)
     write_modules(tmp_path, context=CONTEXT, helper=helper, tasks=tasks)
     async with serving("tasks", "--loop", loop, cwd=tmp_path) as worker:
@@ -223,7 +221,7 @@ async def test_first_calls_have_their_callers_values(
         async with trio.open_nursery() as nursery:
             for name in "ann", "bob", "eve":
                 nursery.start_soon(call_as, name)
-    assert seen == {"ann": "ann", "bob": "bob", "eve": "eve"}
+        await call_as("later")
 
 
 @pytest.mark.parametrize("helper", HELPERS)
@@ -247,6 +245,9 @@ async def test_worker_process_repeats_a_registration_of_its_parent(tmp_path, nod
     )
     async with serving("app:whose", cwd=tmp_path) as worker:
         await node.connect(worker.name)
-        for name in "ann", "bob":
-            tenant.set(name)
-            assert await node.run(whose) == name
+        with tenant.set("ann"), pytest.raises(RemoteError, match=TOO_LATE):
+            await node.run(whose)
+
+        assert await node.run(whose) == "public"  # A call without a value may import it.
+        with tenant.set("bob"):
+            assert await node.run(whose) == "bob"

@@ -12,6 +12,7 @@ from typing import Any, Self
 
 import trio
 
+from barnacle_trio._base.propagation import set_values
 from barnacle_trio._base.sentry import fork_sentry_scope
 from barnacle_trio._base.user_code import close_generator
 from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice
@@ -21,7 +22,7 @@ from barnacle_trio._execution.item_buffer import check_yields_items
 from barnacle_trio.etf import EncodeError, Limits
 from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions
-from .propagation import apply_context
+from .propagation import apply_context, read_values
 from .results import explain_result_error
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
 
@@ -142,7 +143,15 @@ class _Call:
     are current. An exception that leaves it ends the span, and goes through `Invoker.translate`.
     """
 
-    __slots__ = ("_conversion_failed", "_invoker", "_request", "_sentry_scope", "_token", "span")
+    __slots__ = (
+        "_conversion_failed",
+        "_invoker",
+        "_request",
+        "_sentry_scope",
+        "_token",
+        "_values",
+        "span",
+    )
 
     def __init__(self, invoker: Invoker, request: Any) -> None:
         self._invoker = invoker
@@ -174,12 +183,14 @@ class _Call:
         return term
 
     def __enter__(self) -> Self:
-        apply_context([self._request])
+        self._values = apply_context([self._request])
         self._token = activate_span(self.span)
         self._sentry_scope = fork_sentry_scope()
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if self._values is not None:
+            self._values.end()
         if error is not None:
             attach_context(error, copy_context())
         self._sentry_scope.__exit__(None, None, None)
@@ -248,12 +259,17 @@ class _Batch:
             for index, request in enumerate(requests)
         }
 
-        apply_context(requests)  # Validators may read the context variables.
-        for index, request in enumerate(requests):
-            try:
-                self._arguments.append(invoker.load(request))
-            except Exception as error:
-                self._end(index, error, error)
+        # Validators may read the context variables.
+        values = apply_context(requests)
+        try:
+            for index, request in enumerate(requests):
+                try:
+                    self._arguments.append(invoker.load(request))
+                except Exception as error:
+                    self._end(index, error, error)
+        finally:
+            if values is not None:
+                values.end()
 
     def start(self) -> Any:
         """Call the function with lists of arguments, omitting calls whose conversion failed."""
@@ -290,7 +306,7 @@ class _Batch:
         span = self._unfinished.pop(index)
         if error is not None:  # Log the error with the variables and the span of its own call.
             context = copy_context()
-            context.run(apply_context, [self._requests[index]])
+            context.run(set_values, read_values(self._requests[index]))
             context.run(activate_span, span)
             attach_context(error, context)
         end_span(span, error)
@@ -301,12 +317,14 @@ class _Batch:
             self._end(index, outcome, error)
 
     def __enter__(self) -> Self:
-        apply_context(self._requests)
+        self._values = apply_context(self._requests)
         self._token = activate_span(next(iter(self._unfinished.values()), None))
         self._sentry_scope = fork_sentry_scope()
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if self._values is not None:
+            self._values.end()
         if error is not None:
             self._end_all(self._invoker.translate(error), error)
         self._sentry_scope.__exit__(None, None, None)

@@ -1,33 +1,27 @@
 """`propagate_context` in a module that a worker imports only while calls are running."""
 
-import gc
-import sys
+import re
 import threading
-from contextvars import Context, ContextVar, copy_context
-from functools import cache, partial
+from collections.abc import AsyncIterator, Iterator
+from contextvars import ContextVar
+from functools import cache
 
 import pytest
 import trio
 
-from barnacle_trio import Atom, ConfigurationError, propagate_context, remote
-from barnacle_trio._base import context_reads
-from barnacle_trio._base.context_reads import TOOL_IDS
-from barnacle_trio._base.propagation import _read_hook, current_values, set_values, variables
-from barnacle_trio._calls.remote.propagation import MAX_VALUE_BYTES, MAX_WAITING_VALUES
-from tests.calls.remote.shop import open_cluster
+from barnacle_trio import Atom, ConfigurationError, RemoteError, propagate_context, remote
+from barnacle_trio._base.propagation import current_values, variables
+from barnacle_trio._calls.remote.propagation import MAX_UNREGISTERED_VALUES, MAX_VALUE_BYTES
+from tests.calls.remote.shop import open_cluster, read
 
-TENANTS = ["ann", "bob", "eve"]
+TOO_LATE = r"'tenant' is registered during a call .* at the top of the remote function's module"
 
 
 @pytest.fixture
 def import_tenant():
-    """A function that acts like the import of a module that registers the variable ``tenant``."""
+    """Acts like the import of a module that registers ``tenant``: it is repeated if it fails."""
     yield cache(lambda: propagate_context(ContextVar("tenant", default="public")))
     variables.clear()
-
-
-def is_monitoring():
-    return "barnacle_trio" in map(sys.monitoring.get_tool, TOOL_IDS)
 
 
 async def call(caller, function, **context):
@@ -35,61 +29,126 @@ async def call(caller, function, **context):
     return (await caller.run_job(f"remote:{function.name}", {Atom("context"): context})).decode()
 
 
-async def call_concurrently(function):
-    """Call a function once for each tenant, and return the results in that order."""
-    results = {}
+@pytest.mark.parametrize("place", ["thread", "task", "thread of a task", "batch"])
+async def test_every_call_that_imports_the_variable_fails(import_tenant, place):
+    @remote
+    def whose(number: int = 0) -> str: ...
 
-    async def call_as(tenant):
-        results[tenant] = await call(caller, function, tenant=tenant)
-
-    async with open_cluster(function) as (caller, _), trio.open_nursery() as nursery:
-        for tenant in TENANTS:
-            nursery.start_soon(call_as, tenant)
-    return [results[tenant] for tenant in TENANTS]
-
-
-async def test_threads_that_started_before_the_import_get_their_values(import_tenant):
-    all_started = threading.Barrier(len(TENANTS), action=import_tenant)
-
-    @remote(max_concurrent=len(TENANTS))
-    def whose() -> str:
-        all_started.wait(timeout=60)
+    def in_thread(number):
         return import_tenant().get()
 
-    assert await call_concurrently(whose) == TENANTS
+    async def in_task(number):
+        return import_tenant().get()
 
-
-@pytest.mark.parametrize("read", ["directly", "by a bound method", "by a callback", "in a thread"])
-async def test_tasks_that_started_before_the_import_get_their_values(import_tenant, read):
-    started = []
-    all_started = trio.Event()
-
-    @remote
-    async def whose() -> str:
-        started.append(None)
-        if len(started) == len(TENANTS):
-            all_started.set()
-        await all_started.wait()
-
-        tenant = import_tenant()
-        get = tenant.get
-        if read == "in a thread":
-            return await trio.to_thread.run_sync(get)
-        if read == "by a callback":  # Compiled code makes this read, as pydantic's factories do.
-            return partial(get)()
-        return tenant.get() if read == "directly" else get()
-
-    assert await call_concurrently(whose) == TENANTS
-
-
-async def test_import_in_a_thread_of_the_call(import_tenant):
-    @remote
-    async def whose() -> str:
+    async def in_thread_of_task(number):
         return (await trio.to_thread.run_sync(import_tenant)).get()
 
-    async with open_cluster(whose) as (caller, _):
-        assert await call(caller, whose, tenant="ann") == "ann"
-        assert await call(caller, whose) == "public"
+    served = {
+        "thread": whose.implement(in_thread),
+        "task": whose.implement(in_task),
+        "thread of a task": whose.implement(in_thread_of_task),
+        "batch": whose.implement(lambda numbers: [import_tenant().get()], batch=4),
+    }
+    async with open_cluster(served[place]) as (caller, _):
+        for tenant in "ann", "bob", "eve":
+            with pytest.raises(RemoteError, match=TOO_LATE):
+                await call(caller, whose, tenant=tenant)
+    assert len(variables) == 1  # The failed imports do not pile up.
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+async def test_stream_that_imports_a_second_variable_of_the_name_fails(import_tenant, kind):
+    @remote
+    def plain() -> Iterator[str]:
+        yield "first"
+        yield import_tenant().get()
+
+    @remote
+    async def awaited() -> AsyncIterator[str]:
+        yield "first"
+        yield import_tenant().get()
+
+    function = plain if kind == "plain" else awaited
+    async with open_cluster(function) as (caller, _):
+        propagate_context(ContextVar("tenant")).set("ann")
+        with pytest.raises(RemoteError, match=TOO_LATE):
+            await read(caller, function)
+
+
+async def test_import_fails_for_the_sake_of_another_call(import_tenant):
+    has_started, may_continue = threading.Event(), threading.Event()
+
+    @remote
+    def slow() -> str:
+        has_started.set()
+        may_continue.wait(60)
+        return import_tenant().get()
+
+    @remote
+    def quick() -> str:
+        return import_tenant().get()
+
+    async def call_slow():
+        with pytest.raises(RemoteError, match=TOO_LATE):
+            await call(caller, slow, tenant="ann")
+
+    async with open_cluster(slow, quick) as (caller, _):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call_slow)
+            await trio.to_thread.run_sync(has_started.wait, 60)
+            try:
+                with pytest.raises(RemoteError, match=TOO_LATE):
+                    await call(caller, quick)
+                with pytest.raises(ConfigurationError, match=TOO_LATE):
+                    import_tenant()
+            finally:
+                may_continue.set()
+
+        assert await call(caller, quick, user="bob") == "public"  # No call has a tenant now.
+        assert await call(caller, quick, tenant="eve") == "eve"
+
+
+@pytest.mark.usefixtures("import_tenant")
+async def test_later_calls_set_a_variable_that_outlives_its_refusal():
+    tenant = ContextVar("tenant", default="public")
+
+    @remote
+    async def register() -> str:
+        with pytest.raises(ConfigurationError, match=TOO_LATE):
+            propagate_context(tenant)
+        return propagate_context(tenant).get()
+
+    @remote
+    async def whose() -> str:
+        return tenant.get()
+
+    @remote
+    async def register_again() -> str:
+        return propagate_context(tenant).get()
+
+    async with open_cluster(register, whose, register_again) as (caller, _):
+        with pytest.raises(RemoteError, match=TOO_LATE):
+            await call(caller, register, tenant="ann")
+        assert await call(caller, whose, tenant="bob") == "bob"
+        assert await call(caller, register_again, tenant="eve") == "eve"
+
+
+async def test_task_that_outlives_its_call_cannot_import_the_variable(import_tenant):
+    call_has_ended = trio.Event()
+
+    async def send_mail():
+        await call_has_ended.wait()
+        with pytest.raises(ConfigurationError, match=TOO_LATE):
+            import_tenant()
+
+    @remote
+    async def sign_up() -> str:
+        nursery.start_soon(send_mail)
+        return ""
+
+    async with open_cluster(sign_up) as (caller, _), trio.open_nursery() as nursery:
+        await call(caller, sign_up, tenant="ann")
+        call_has_ended.set()
 
 
 async def test_function_that_never_imports_the_variable_passes_the_value_on(import_tenant):
@@ -99,122 +158,37 @@ async def test_function_that_never_imports_the_variable_passes_the_value_on(impo
 
     @remote
     async def inner() -> str:
-        return import_tenant().get()
+        return current_values()["tenant"]
 
     async with open_cluster(outer, inner) as (caller, worker):
         assert await call(caller, outer, tenant="ann") == "ann"
 
 
-@pytest.mark.parametrize("own_value", ["own", None])
-def test_value_that_the_call_has_set_stays(import_tenant, own_value):
-    def run_call():
-        set_values({"tenant": "ann"})
-        tenant = Context().run(import_tenant)
-        token = tenant.set(own_value)
-        assert tenant.get() == own_value
-        assert current_values().get("tenant") == own_value
-        tenant.reset(token)
-        assert tenant.get() == "ann"
-
-    copy_context().run(run_call)
-
-
-def test_monitoring_ends_with_the_calls_that_need_it(import_tenant):
-    context = copy_context()
-    context.run(set_values, {"tenant": "ann"})
-    tenant = import_tenant()
-    assert tenant.get() == "public"
-    assert is_monitoring()
-
-    del context
-    gc.collect()
-    assert tenant.get() == "public"
-    assert not is_monitoring()
-
-
-def test_monitoring_ends_once_each_task_has_its_value(import_tenant):
-    gc.collect()
-    call_context = copy_context()
-    call_context.run(set_values, {"tenant": "ann"})
-    child_context = call_context.copy()
-    tenant = import_tenant()
-
-    assert call_context.run(lambda: tenant.get()) == "ann"
-    assert is_monitoring()
-    assert child_context.run(lambda: tenant.get()) == "ann"
-    assert not is_monitoring()
-
-
-@pytest.fixture
-def all_calls_phase_is_over(monkeypatch):
-    monkeypatch.setattr(context_reads, "ALL_CALLS_SECONDS", 0)
-
-
-@pytest.mark.usefixtures("all_calls_phase_is_over")
-def test_task_that_sleeps_for_ever_does_not_keep_the_process_slow(import_tenant, monkeypatch):
-    context = copy_context()
-    context.run(set_values, {"tenant": "ann"})
-    import_tenant()
-    hook_runs = []
-    monkeypatch.setattr(_read_hook, "_is_needed", lambda: hook_runs.append(None) is None)
-
-    for number in range(1000):
-        abs(number)
-    assert 0 < len(hook_runs) < 100
-
-
-@pytest.mark.usefixtures("all_calls_phase_is_over")
-def test_task_that_wakes_much_later_gets_its_value(import_tenant):
-    context = copy_context()
-    context.run(set_values, {"tenant": "ann"})
-    run_in_copy = context.copy().run
-    compiled_read = partial(import_tenant().get)
-
-    assert context.run(compiled_read) == "ann"
-    assert run_in_copy(compiled_read) == "ann"
-
-
-@pytest.mark.usefixtures("all_calls_phase_is_over")
-def test_thread_that_continues_much_later_gets_its_value(import_tenant):
-    def run_call():
-        set_values({"tenant": "ann"})
-        tenant = Context().run(import_tenant)
-        with tenant.set("own"):
-            assert tenant.get() == "own"
-        return tenant.get()
-
-    assert copy_context().run(run_call) == "ann"
-
-
-def test_second_variable_reaches_a_call_that_has_the_first(import_tenant):
-    context = copy_context()
-    context.run(set_values, {"tenant": "ann", "user": "bob"})
-    tenant = import_tenant()
-    assert context.run(lambda: tenant.get()) == "ann"
-
-    user = propagate_context(ContextVar("user", default="nobody"))
-    assert context.run(lambda: user.get()) == "bob"
-
-
-def test_registration_fails_if_it_cannot_reach_the_running_calls(import_tenant, monkeypatch):
-    gc.collect()
-    copy_context()  # This removes the hook of an earlier test.
-    monkeypatch.setattr(sys.monitoring, "get_tool", lambda _tool_id: "another tool")
-    context = copy_context()
-    context.run(set_values, {"tenant": "ann"})
-    with pytest.raises(ConfigurationError, match=r"'tenant' cannot get .* before serving"):
-        import_tenant()
-
-
-async def test_waiting_values_are_bounded(import_tenant):
+async def test_unregistered_values_are_bounded(import_tenant):
     @remote
     async def names() -> str:
         return " ".join(current_values())
 
     many = {f"name{number}": "" for number in range(1000)}
     async with open_cluster(names) as (caller, _):
-        assert len((await call(caller, names, **many)).split()) == MAX_WAITING_VALUES
+        assert len((await call(caller, names, **many)).split()) == MAX_UNREGISTERED_VALUES
         assert await call(caller, names, **{"x" * (MAX_VALUE_BYTES + 1): ""}) == ""
 
         import_tenant()  # The other names do not crowd out a registered one.
         assert "tenant" in (await call(caller, names, **many, tenant="ann")).split()
+
+
+async def test_log_filter_that_imports_the_variable_does_not_end_the_worker(
+    import_tenant, caplog, capsys, monkeypatch
+):
+    @remote
+    async def fail() -> str:
+        raise ValueError("no stock")
+
+    monkeypatch.setattr(caplog.handler, "filters", [lambda record: import_tenant()])
+    caplog.set_level("ERROR")
+    async with open_cluster(fail) as (caller, _):
+        for tenant in "ann", "bob":
+            with pytest.raises(RemoteError, match="no stock"):
+                await call(caller, fail, tenant=tenant)
+    assert re.search(TOO_LATE, capsys.readouterr().err)

@@ -16,7 +16,7 @@ from barnacle_trio import (
     propagate_context,
     remote,
 )
-from barnacle_trio._base.propagation import current_values, set_values, variables
+from barnacle_trio._base.propagation import CallValues, current_values, variables
 from barnacle_trio._calls.remote.propagation import MAX_VALUE_BYTES, add_context
 from barnacle_trio.testing import open_client
 from tests.calls.remote.request_ids import (
@@ -152,7 +152,7 @@ async def test_log_filters_see_the_value(function, caplog, monkeypatch):
 
 def test_worker_process_carries_values_of_variables_that_it_has_not_imported():
     def in_child():
-        set_values({"tenant": "ann"})
+        CallValues({"tenant": "ann"}).end()
         return current_values()
 
     assert copy_context().run(in_child) == {"tenant": "ann"}
