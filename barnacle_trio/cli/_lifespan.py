@@ -14,7 +14,7 @@ import trio
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._base.callables import signature_of
 from barnacle_trio._base.formatting import shorten
-from barnacle_trio._calls.remote.keys import is_open_keys
+from barnacle_trio._calls.shards.open_keys import is_open_keys
 from ._modules import Function, State, check_target, import_user_module, reporting_user_errors
 from ._shutdown import EXIT_DELAY, Shutdown
 

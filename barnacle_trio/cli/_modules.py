@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from barnacle_trio import ConfigurationError, RemoteFunction
 from barnacle_trio._base.errors import leaf_exceptions
@@ -28,11 +28,8 @@ from barnacle_trio._calls.remote.function import (
     serve_options_of,
     wrong_order,
 )
-from barnacle_trio._calls.remote.keys import is_open_keys
+from barnacle_trio._calls.shards.open_keys import OpenKeys, is_open_keys
 from ._console import CommandError
-
-if TYPE_CHECKING:
-    from barnacle_trio._calls.shards.open_keys import OpenKeys
 
 logger = logging.getLogger("barnacle_trio.cli")
 

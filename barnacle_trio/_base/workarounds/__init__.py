@@ -57,6 +57,11 @@ Elsewhere:
 
 `_base/callables.py` - tests/status/test_secrets.py
     A ``__repr__`` is handwritten if its code has the file name of its class's module.
+`_base/stacks.py`, `_node/monitoring/watchdog.py` - tests/node/monitoring/test_watchdog.py
+    The frames of a thread show which user code blocks it, and those outside of the first coroutine
+    run the event loop. Only log messages and the status depend on this.
+`_beam/connections/tls_stream.py` - tests/beam/connections/test_tls.py
+    OpenSSL's error message names the alert that the peer has sent.
 `_calls/remote/invocation.py` - tests/calls/remote/test_calls.py
     A function is only declared if its own frame raises a bare `NotImplementedError`.
 `_calls/remote/source.py` - tests/calls/remote/test_declarations.py and
@@ -65,12 +70,18 @@ tests/calls/remote/test_decorators.py
     in its closure, and the decorator in its qualified name.
 `_calls/remote/validation_errors.py` - tests/calls/remote/test_listed_exceptions.py
     A pydantic error hides its inputs unless its message contains "input_value=".
+`_core/strategy.py` - tests/status/test_own_strategy.py
+    A user's `DiscoveryError` lacks the text of its cause if it is empty, or ends with a colon.
 `_execution/shared_tasks.py` - tests/calls/remote/test_propagation.py
     If ``Task.context`` of a running task is assigned, Trio uses it from the next step on.
 `_status/journal.py` - tests/status/test_tracker.py
     A summary has reported a change if it contains the text of that change.
 `cli/_lifespan.py` - tests/cli/test_serve_lifespan.py
     ``Cancelled.source`` is "nursery" if a task has failed, which Trio does not document.
+`cli/_modules.py` - tests/project/test_lazy_imports.py
+    Only a module's source shows whether a lazy name comes from ``import x`` or ``from x import y``.
 `strategies/_dns/system.py` - tests/strategies/test_dns_system.py
     dnspython passes ``timeout`` and ``max_size`` to ``async_query`` as keywords.
+`strategies/_postgres/connection.py`, `dsn.py` - tests/strategies/test_postgres_faults.py
+    The messages of libpq, which has no error code for a connection that fails.
 """

@@ -24,7 +24,15 @@ from .member import NO, OK, GlobalMember
 from .merging import SETTLE_TIME
 from .messages import NameEntry
 from .name_table import MAX_NAMES, name_key
-from .names import ALREADY_NAMED_MESSAGE, GET_KNOWN, TWO_NAMES, YES, GlobalNames, pid_of
+from .names import (
+    ALREADY_NAMED_MESSAGE,
+    GET_KNOWN,
+    TWO_NAMES,
+    YES,
+    AlreadyNamedError,
+    GlobalNames,
+    pid_of,
+)
 
 logger = logging.getLogger("barnacle_trio.messages")
 
@@ -194,7 +202,7 @@ class MemberNames(GlobalNames):
         if holder is not None:
             return holder == pid
         if names.has_other_name(pid, name):
-            raise ConfigurationError(ALREADY_NAMED_MESSAGE)
+            raise AlreadyNamedError(ALREADY_NAMED_MESSAGE)
         if len(names) >= MAX_NAMES:
             raise ConfigurationError(
                 f"the cluster already has the maximum of {MAX_NAMES} global names"
@@ -233,9 +241,7 @@ class MemberNames(GlobalNames):
             return NO
         try:
             return YES if await self.register(name, pid) else NO
-        except ConfigurationError as error:
-            if str(error) != ALREADY_NAMED_MESSAGE:
-                raise  # The guest receives the error message.
+        except AlreadyNamedError:  # Of any other error, the guest receives the message.
             return TWO_NAMES
 
     async def _unregister_for_guest(self, name: Any) -> Atom:

@@ -55,6 +55,10 @@ PEER_MERGE_TIMEOUT = 3.0
 MERGE_POLL_DELAYS = (0.0, 0.01, 0.03, 0.1, 0.3, 1.0, 1.6)
 
 
+class AlreadyNamedError(ConfigurationError):
+    """A process that has a global name was to get a second one."""
+
+
 class GlobalNames(Protocol):
     """Registers and looks up global names. Guests and members implement this differently."""
 
@@ -260,7 +264,7 @@ class GuestNames(GlobalNames):
                 # The Python member refused the name, yet knows no holder. So another member knows a
                 # holder on a node that the member we asked is not connected to.
                 return False
-        raise ConfigurationError(ALREADY_NAMED_MESSAGE)
+        raise AlreadyNamedError(ALREADY_NAMED_MESSAGE)
 
     async def unregister(self, name: Any) -> None:
         self._forget(term_key(name))

@@ -17,6 +17,8 @@ class JobTimeoutError(trio.TooSlowError, TimeoutError):
     The function may have run, and a plain function may still be running.
     """
 
+    _without_cause: str | None = None  # The message, before `with_cause` first extended it.
+
 
 class Overloaded(JobTimeoutError):
     """No worker has taken a call or a stream within its ``start_timeout``.
@@ -27,9 +29,13 @@ class Overloaded(JobTimeoutError):
 
 
 def with_cause(error: Exception, cause: str | None) -> Exception:
-    """Append the reason for a wait to the message of a timeout, and return the same error."""
-    if cause is not None and cause not in str(error):
-        error.args = (f"{error}: {cause}",)
+    """Append the reason for a wait to the message of a timeout, and return the same error.
+
+    It replaces an earlier reason, since a call may be redirected after its timeout was described.
+    """
+    if cause is not None and isinstance(error, JobTimeoutError):
+        error._without_cause = error._without_cause or str(error)
+        error.args = (f"{error._without_cause}: {cause}",)
     return error
 
 

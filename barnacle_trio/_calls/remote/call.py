@@ -193,7 +193,7 @@ class Call:
         prefix = f"cannot call {self.definition.label}(): "
         if isinstance(error, ProcessDown) and error._message is not None:
             error._message = prefix + error._message
-        elif isinstance(error, EncodeError) and not str(error).startswith(prefix):
+        elif isinstance(error, EncodeError) and not error._names_call:
             problem = f"{error}, so nothing has run"
             if error._counted_bytes is not None:
                 problem = (
@@ -202,6 +202,7 @@ class Call:
                     "less, or raise max_message at the caller and at the worker"
                 )
             error.args = (prefix + problem,)
+            error._names_call = True
 
 
 class CallJob:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from barnacle_trio._base.callables import redacted_repr, signature_of
@@ -13,7 +12,6 @@ from .signature import yields
 
 if TYPE_CHECKING:
     from barnacle_trio._calls.shards.declaration import Shards
-    from barnacle_trio._calls.shards.open_keys import OpenKeys
 
 
 class Definition(Protocol):
@@ -29,18 +27,6 @@ class Definition(Protocol):
     def shards(self) -> Shards[Any] | None: ...
     @property
     def covers(self) -> Shards[Any] | None: ...
-
-
-def split_open_keys(items: Sequence[Any]) -> tuple[list[OpenKeys[Any, Any]], list[Any]]:
-    """Divide the arguments of `Node.serve` into the results of `Shards.implement`, and the rest."""
-    states = [item for item in items if is_open_keys(item)]
-    return states, [item for item in items if not is_open_keys(item)]
-
-
-def is_open_keys(item: object) -> bool:
-    """Return whether an object is the result of `Shards.implement`, without loading its module."""
-    module = sys.modules.get("barnacle_trio._calls.shards.open_keys")
-    return module is not None and type(item) is module.OpenKeys
 
 
 def check_keyed_definition(definition: Definition) -> None:

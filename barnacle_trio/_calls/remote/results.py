@@ -17,7 +17,8 @@ def encode_result[T](label: str, encode: Callable[..., T], /, *args: Any) -> T:
 
 def explain_result_error(label: str, error: EncodeError | DecodeError) -> None:
     """Add to ``error`` which function's result it is about, and that this function has run."""
+    if error._names_call:
+        return
     side = "the worker cannot send" if isinstance(error, EncodeError) else "the caller cannot read"
-    prefix = f"{label}() has run, but {side} its result: "
-    if not str(error).startswith(prefix):
-        error.args = (f"{prefix}{error}",)
+    error.args = (f"{label}() has run, but {side} its result: {error}",)
+    error._names_call = True
