@@ -81,7 +81,7 @@ cdef class RecordDumper(RecordLoop):
     """Converts a record to a map."""
 
     cdef tuple classes
-    cdef frozenset class_attributes
+    cdef frozenset exempt, settings  # Of `OtherAttributes`, or None if only `check` can tell.
     cdef object check
     cdef bint is_dict, is_model, has_plain_fields, requires_flags
     cdef dict template_with_flags
@@ -90,7 +90,9 @@ cdef class RecordDumper(RecordLoop):
         RecordLoop.__init__(self, fallback, direction, steps, unset)
         self.classes = tuple(record.classes)
         self.check = record.check
-        self.class_attributes = frozenset(record.class_attributes)
+        if record.other_attributes is not None and not record.other_attributes.slots:
+            self.exempt = record.other_attributes.exempt
+            self.settings = record.other_attributes.settings
         self.is_dict = dict in record.classes
         self.is_model = record.unset is not None
         self.has_plain_fields = record.has_plain_fields
@@ -169,10 +171,10 @@ cdef class RecordDumper(RecordLoop):
             return bool(get_slot(value, "__pydantic_extra__"))
         if self.is_dict:  # That of a `TypedDict` looks only for further keys.
             return len(value) != self.size
-        if not self.class_attributes:
+        if self.exempt is None:
             return True
-        for name in <dict?>value.__dict__:  # A class can have many more constants than fields.
-            if name in self.class_attributes:
+        for name in <dict?>value.__dict__:
+            if name not in self.exempt and (not name.startswith("_") or name in self.settings):
                 return True
         return False
 
