@@ -21,7 +21,7 @@ from barnacle_trio._base import anonymous_names
 from barnacle_trio._beam.connections.challenges import digest
 from barnacle_trio._beam.protocol import probes
 from barnacle_trio._beam.protocol.control import RegSend
-from barnacle_trio._beam.protocol.frames import OUR_FLAGS
+from barnacle_trio._beam.protocol.frames import OUR_FLAGS, Flag
 from barnacle_trio.epmd import names
 from barnacle_trio.etf import encode
 from tests.support.beam import COOKIE, unique
@@ -237,3 +237,17 @@ async def test_foreign_node_gets_only_ticks(flags, monkeypatch):
 async def test_wait_for_process_on_c_node(node, c):
     await node.wait_for_process(("any", c.name))
     assert c.lines == ["ready"]
+
+
+async def test_foreign_node_takes_no_part_in_locks():
+    """Like a Go node, this peer is visible, and has neither the atom cache nor OTP 25's digest."""
+    name = unique("foreign")
+    flags = OUR_FLAGS & ~Flag.MANDATORY_25_DIGEST | Flag.PUBLISHED
+    async with (
+        reachable_node() as (node, port),
+        await trio.open_tcp_stream("127.0.0.1", port) as stream,
+    ):
+        await complete_handshake(stream, name, COOKIE, flags)
+        await node.nodes.wait_value(frozenset({name}))
+        async with node.lock("x", wait=False) as held:
+            assert held

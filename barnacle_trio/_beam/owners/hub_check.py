@@ -23,7 +23,7 @@ HUB_CHECK_INTERVAL = 5.0
 
 
 class HubCheck:
-    """Calls ``erlang:nodes()``, which BEAM nodes and all versions of this library answer."""
+    """Calls ``erlang:nodes()``, which both BEAM nodes and Python nodes answer."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context

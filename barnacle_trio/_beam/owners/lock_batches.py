@@ -12,6 +12,7 @@ from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple
 
+from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.soon import current_soon
 from barnacle_trio._beam.connections.connection import Connection
@@ -42,7 +43,6 @@ class Answer(Enum):
     GRANTED = True
     REFUSED = False
     CONFLICT = Atom("conflict")  # Only for `HOLD`: code is running under that lock there too.
-    UNSUPPORTED = None  # This is not sent. The peer needs OTP's messages.
 
 
 type OnAnswer = Callable[[NodeName, Answer], None]
@@ -85,9 +85,6 @@ class _Link:
     queue: deque[_Item] = field(default_factory=deque)
     in_flight: dict[Reference, list[_Item]] = field(default_factory=dict)
     is_flush_scheduled: bool = False
-    # The first call has a monitor, because the peer may have no ``global_name_server``.
-    monitor: Reference | None = None
-    has_replied: bool = False
 
 
 class LockBatches:
@@ -96,11 +93,12 @@ class LockBatches:
     That is enough because only one local task at a time requests each lock.
     """
 
-    def __init__(self, processes: Processes) -> None:
+    def __init__(self, processes: Processes, log: RateLimitedLogger) -> None:
         self._processes = processes
+        self._log = log
         self._pid = processes.identifiers.make_pid()
         self._soon = current_soon()
-        self._links: dict[NodeName, _Link] = {}  # without the peers that need OTP's messages
+        self._links: dict[NodeName, _Link] = {}  # one for each connected Python peer
         processes.serve(self._pid, self._on_reply)
 
     def peer_up(self, connection: Connection) -> None:
@@ -149,11 +147,6 @@ class LockBatches:
         processes = self._processes
         ref = processes.identifiers.make_reference()
         link.in_flight[ref] = items
-        if not link.has_replied and link.monitor is None:
-            link.monitor = ref
-            on_down = partial(self._on_server_down, link)
-            processes.monitors.add(ref, link.peer, GLOBAL_NAME_SERVER, self._pid, on_down)
-
         request = (LOCKS, [(item.operation.value, item.key) for item in items])
         message = (GEN_CALL, (self._pid, ref), request)
         processes.emit(link.peer, control.RegSend(self._pid, GLOBAL_NAME_SERVER, message))
@@ -162,31 +155,20 @@ class LockBatches:
         link = self._links.get(peer)
         match message:
             case (Reference() as ref, reply) if link is not None and ref in link.in_flight:
-                if link.monitor is not None:
-                    self._processes.monitors.demonitor(link.monitor)
-                    link.monitor = None
-                link.has_replied = True
-                self._handle_reply(link, ref, reply)
+                self._handle_reply(link, link.in_flight.pop(ref), reply)
 
-    def _handle_reply(self, link: _Link, ref: Reference, reply: Any) -> None:
+    def _handle_reply(self, link: _Link, items: list[_Item], reply: Any) -> None:
         match reply:
-            case (Atom("locks"), list(answers)) if len(answers) == len(link.in_flight[ref]):
-                for item, answer in zip(link.in_flight.pop(ref), answers, strict=True):
-                    if item.on_answer is not None and self._is_open(link):
-                        item.on_answer(link.peer, _read_answer(answer))
-                if link.queue and not link.is_flush_scheduled:
-                    self._flush_soon(link)
-            case _:  # Version 2 replies ``ok`` to every call that it does not know.
-                self._fall_back(link)
+            case (Atom("locks"), list(terms)) if len(terms) == len(items):
+                answers = [_read_answer(term) for term in terms]
+            case _:
+                self._log.warning(
+                    "[%s] an invalid reply to a lock request counts as a refusal", link.peer
+                )
+                answers = [Answer.REFUSED] * len(items)
 
-    def _on_server_down(self, link: _Link, _reason: Any) -> None:
-        self._fall_back(link)
-
-    def _fall_back(self, link: _Link) -> None:
-        """Make the owners repeat their requests with OTP's messages. Nothing has been granted."""
-        if self._is_open(link):
-            del self._links[link.peer]
-            for items in (*link.in_flight.values(), link.queue):
-                for item in items:
-                    if item.on_answer is not None:
-                        item.on_answer(link.peer, Answer.UNSUPPORTED)
+        for item, answer in zip(items, answers, strict=True):
+            if item.on_answer is not None and self._is_open(link):
+                item.on_answer(link.peer, answer)
+        if link.queue and not link.is_flush_scheduled:
+            self._flush_soon(link)

@@ -2,7 +2,7 @@
 
 A singleton holds a lock beside its name, because only the lock follows the rule for partitions. The
 lock comes first, so that no standby registers the name while the owner is briefly disconnected. The
-name alone excludes BEAM nodes and nodes of version 2.
+name alone excludes BEAM nodes.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""The lock requests between Python nodes: their number, their validation, and older peers."""
+"""The lock requests between Python nodes: their number, and their validation."""
 
 import pytest
 import trio
@@ -38,6 +38,7 @@ async def test_many_locks_take_few_messages(network, autojump_clock):
 
 async def test_single_release_is_sent_before_the_task_continues(a, b):
     await a.connect(B)
+    await wait_all_tasks_blocked()  # The greetings leave a deferred frame, for the next write.
     connection = a._runtime.peers.get(B)
     async with a.lock("x"):
         await wait_all_tasks_blocked()
@@ -64,12 +65,16 @@ async def test_answer_to_an_attempt_that_timed_out_does_not_count(network, autoj
             await trio.sleep(2)
 
 
-async def test_peer_without_batches_gets_the_messages_of_otp(a, b, autojump_clock):
+@pytest.mark.parametrize(
+    "reply", [Atom("ok"), True, (Atom("locks"), []), (Atom("locks"), [True, True])], ids=repr
+)
+async def test_invalid_reply_counts_as_a_refusal(a, b, reply, autojump_clock, monkeypatch, caplog):
     await a.connect(B)
-    b._runtime.cluster.locks.server.handle_batch = lambda *_: Atom("ok")
-    async with a.lock("x"):
-        assert lock_counts(b) == [1]
-    assert await is_free(b)
+    with monkeypatch.context() as patch:
+        patch.setattr(b._runtime.cluster.locks.server, "handle_batch", lambda *_: reply)
+        assert not await is_free(a)
+    assert f"[{B}] an invalid reply to a lock request counts as a refusal" in caplog.text
+    assert await is_free(a)
 
 
 @pytest.mark.parametrize(
