@@ -17,7 +17,7 @@ class ActiveCalls:
     def __init__(self, local: str, phase: Phase) -> None:
         self._local = local
         self._phase = phase
-        self._counters: dict[Callable[[], int], None] = {}
+        self._counters: dict[Callable[[], int], bool] = {}  # With whether each counts calls.
         self._cordon_counters: dict[Callable[[], int], None] = {}
         self._progress: trio.Event | None = None  # Exists only once a task has to wait.
         self.refusing = False  # Whether new calls from peers are refused.
@@ -26,14 +26,18 @@ class ActiveCalls:
     def __len__(self) -> int:
         return sum(counter() for counter in self._counters)
 
-    def add_counter(self, counter: Callable[[], int]) -> None:
+    def count_calls(self) -> int:
+        """Like ``len()``, but without other work for which a drain waits, such as shards."""
+        return sum(counter() for counter, are_calls in self._counters.items() if are_calls)
+
+    def add_counter(self, counter: Callable[[], int], *, are_calls: bool = True) -> None:
         """Include the result of ``counter`` in the number of active calls from now on."""
-        self._counters[counter] = None
+        self._counters[counter] = are_calls
 
     @contextmanager
-    def counted(self, counter: Callable[[], int]) -> Iterator[None]:
+    def counted(self, counter: Callable[[], int], *, are_calls: bool = True) -> Iterator[None]:
         """Include the result of ``counter`` in the number of active calls until the block exits."""
-        self.add_counter(counter)
+        self.add_counter(counter, are_calls=are_calls)
         try:
             yield
         finally:
