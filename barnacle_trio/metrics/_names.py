@@ -28,6 +28,7 @@ NAMES_BY_KIND = {
         "barnacle_function_consecutive_errors",
         "barnacle_function_longest_wait_seconds",
         "barnacle_function_lost",
+        "barnacle_function_out_of_service",
         "barnacle_function_slots",
         "barnacle_function_stuck_calls",
         "barnacle_function_used_slots",

@@ -25,11 +25,12 @@ async def test_worker_goes_out_of_service_and_back(tmp_path):
         assert_fails(await barnacle("call", "echo"), 1, "is cordoned", "barnacle uncordon")
         assert await output("call", "echo", "--node", worker.name)
         assert await output("call", "count", 1, "--node", worker.name) == "0\n"
-        assert "cordoned" in await output("status", worker.name, code=0)
-        assert f"cordoned workers are not counted: {worker.name}" in await output("functions")
+        for command in (["status", worker.name], ["functions"], ["functions", worker.name]):
+            assert f"{worker.name} is cordoned or draining" in await output(*command, code=3)
 
         assert "is in service" in await output("uncordon", worker.name)
         assert await output("call", "echo")
+        assert "cordoned" not in await output("status", worker.name, code=0)
 
 
 @pytest.mark.parametrize("action", ["cordon", "uncordon"])

@@ -336,6 +336,7 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
     for name in ("barnacle_task_crashes_total", "barnacle_crashing_tasks"):  # only after a crash
         labels[name] = {"kind", "task", *TARGET_LABELS}
     labels["barnacle_function_lost"] = {"function", *TARGET_LABELS}  # only after a loss
+    labels["barnacle_function_out_of_service"] = labels["barnacle_function_lost"]
     used = set()
     for expression in expressions():
         names = re.findall(r"barnacle_\w+", expression)
@@ -364,7 +365,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 19
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 20
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 

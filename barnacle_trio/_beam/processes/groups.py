@@ -179,10 +179,6 @@ class Scope:
             counts.update(remote.table.counts(key))
         return counts
 
-    def has_members(self, key: pg.Key) -> bool:
-        remote_tables = (remote.table for remote in self._remotes.values())
-        return bool(self._table.counts(key)) or any(table.counts(key) for table in remote_tables)
-
     def changes(self, group: Any, *, max_wait: float = math.inf) -> GroupChanges:
         """Follow a group. The first change waits for discovery, for up to ``max_wait`` seconds."""
         key = pg.key_and_copy(group)[0]
@@ -196,7 +192,9 @@ class Scope:
         return [pg.name_of(key) for key in keys]
 
     def keys_on(self, node: NodeName) -> list[pg.Key]:
-        """Return the keys of the groups that have a member on a peer."""
+        """Return the keys of the groups that have a member on a peer, or on this node."""
+        if node == self._local_node:
+            return list(self._table.groups())
         remote = self._remotes.get(node)
         return [] if remote is None else list(remote.table.groups())
 
@@ -376,6 +374,10 @@ class Groups:
             )
             self._scopes[name] = scope
         return scope
+
+    def find_scope(self, name: str) -> Scope | None:
+        """Return a scope if this node already uses it."""
+        return self._scopes.get(name)
 
     def join(self, inbox: Inbox, scope: str, group: Any, count: int = 1) -> None:
         if inbox.ended:

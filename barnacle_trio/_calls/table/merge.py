@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
@@ -33,11 +34,13 @@ def merge(
     unreported: Mapping[str, Iterable[str]],
     unreachable: Iterable[str] = (),
     silent: Set[str] = frozenset(),
+    out_of_service: Set[str] = frozenset(),
 ) -> dict[str, Any]:
     """Return the table as JSON data, with the functions that have problems first.
 
     ``unreported`` has the names of the functions of each node that has sent no report.
     ``unreachable`` nodes should be connected, but are not. ``silent`` ones did not respond in time.
+    ``out_of_service`` nodes are cordoned or draining. It matters only for unreported nodes.
     """
     functions: defaultdict[str, _Function] = defaultdict(_Function)
     for declarations, nodes in _group_by_digest(reports):
@@ -63,6 +66,7 @@ def merge(
             functions[name].workers.append(node)
 
     draining = {node for node, report in reports.items() if report.is_draining and report.declared}
+    draining |= {node for node in out_of_service if unreported.get(node)}
     rows = [_row(name, function, draining, silent) for name, function in functions.items()]
     rows.sort(key=lambda row: (not row["problems"], row["name"]))
     served = [len(report.declared) + report.left_out for report in reports.values()]
@@ -121,14 +125,17 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
 
     logged = _logged_problems(function.activity)
     outage = find_outages(row, function.activity, abandoned)
-    is_silent = function.workers and all(node in silent for node in function.workers)
+    in_service = set(function.workers) - draining
+    is_silent = in_service and in_service <= silent
     if is_silent:
         outage["timeouts"] = "no worker responds: each is cut off, frozen, or blocks its event loop"
     advice = stall(row, function.activity) or "add workers, or raise max_concurrent"
+    is_out_of_service = function.workers and not in_service
     problems = {
-        "lost": _lost_problem(function, draining),
+        "lost": None if in_service else _lost_problem(function.losses),
+        "out_of_service": describe_out_of_service(function.workers) if is_out_of_service else None,
         **logged,
-        "queue": _queue_problem(row, None if logged or outage else advice),
+        "queue": _queue_problem(row, advice if in_service and not (logged or outage) else None),
         "stuck": _stuck_problem(function.activity),
         **outage,
         "signatures": _signature_problem(signatures),
@@ -182,12 +189,23 @@ def _logged_problems(activity: Mapping[str, Activity]) -> dict[str, str]:
     }
 
 
-def _lost_problem(function: _Function, draining: set[str]) -> str | None:
-    if not function.losses or not draining.issuperset(function.workers):
-        return None
+def _lost_problem(losses: Sequence[Lost]) -> str | None:
+    # A node that was frozen notices a loss late, so each loss dates from its first witness.
+    earliest = {lost.node: lost for lost in sorted(losses, key=attrgetter("seconds"))}
+    return describe_lost(min(earliest.values(), key=attrgetter("seconds"))) if losses else None
 
-    last = min(function.losses, key=lambda lost: lost.seconds)
-    return f"its last worker, {last.node}, was lost {format_duration(last.seconds)} ago"
+
+def describe_lost(lost: Lost) -> str:
+    return f"its last worker, {lost.node}, was lost {format_duration(lost.seconds)} ago"
+
+
+def describe_out_of_service(workers: Sequence[str]) -> str:
+    # The text says "connected", because there may be workers that this node does not see.
+    subject = f"{name_nodes(sorted(workers))} {'are' if workers[1:] else 'is'}"
+    return (
+        f"no connected worker is in service, so calls wait: {subject} cordoned or draining. "
+        "Uncordon a worker, or start one"
+    )
 
 
 def _queue_problem(row: Mapping[str, Any], advice: str | None) -> str | None:

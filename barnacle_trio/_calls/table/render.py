@@ -9,6 +9,12 @@ from typing import Any
 
 from barnacle_trio._base.formatting import one_line
 from barnacle_trio._status.conditions import STUCK_CALL_PREFIX
+from barnacle_trio._status.ownership import (
+    UNSERVED_HEADLINES,
+    describe_cordons,
+    function_finding,
+    name_functions,
+)
 from barnacle_trio._status.render import MAX_LINE_LENGTH
 from .report import MAX_SIGNATURE_CHARS
 
@@ -17,7 +23,7 @@ MAX_PAGE_FINDINGS = 5
 
 _TITLES = ("WORKERS", "SLOTS", "WAITING", "CALLS/S", "MEDIAN", "P95", "ERRORS", "GAVE UP")
 _HEADLINES = {
-    "lost": "no worker serves {}",
+    **UNSERVED_HEADLINES,
     "silent": "no worker of {} responds",
     "deadlock": "calls of {} may be deadlocked",
     "batch": "calls of {} time out during their batch",
@@ -67,15 +73,18 @@ def render_table(table: dict[str, Any]) -> list[str]:
 
 def _cells(row: dict[str, Any]) -> tuple[str, ...]:
     """Format the values for `_TITLES`."""
+    # Clients report their calls only to workers in service. Without one, zero means unknown.
+    is_unserved = any(problem["kind"] in UNSERVED_HEADLINES for problem in row["problems"])
+    zero = None if is_unserved else 0
     return (
         _format_count(row["worker_count"]),
         "-" if row["slots"] is None else f"{row['used_slots']:d}/{row['slots']:d}",
-        _format_count(row["waiting"]),
+        _format_count(row["waiting"] or zero),
         _format_rate(row["calls_per_s"]),
         _format_seconds(row["median_s"]),
         _format_seconds(row["p95_s"]),
         _format_count(row["errors"]),
-        _format_count(row["given_up"]),
+        _format_count(row["given_up"] or zero),
     )
 
 
@@ -123,16 +132,24 @@ def add_to_snapshot(snapshot: dict[str, Any], table: dict[str, Any]) -> dict[str
         }
         for row in functions
     ]
-    headline = snapshot["headline"]
+    node = snapshot["node"]
+    headline = _extend_headline(snapshot, functions)
     # Clients are not peers, so a worker is alone even while it serves them.
-    if headline["level"] == "alone":
+    if headline["level"] == "alone" and not node["cordoned"]:
         workers = {name for row in rows for name in row["workers"]}
-        if workers == {snapshot["node"]["name"]}:
+        if workers == {node["name"]}:
             headline = {**headline, "text": "This worker is serving, and sees no other workers"}
+
+    last_worker_of = [
+        one_line(row["name"])
+        for row in functions
+        if set(row["workers"]).difference(table["draining"]) == {node["name"]}
+        and row["worker_count"] == len(row["workers"])
+    ]
     return {
         **snapshot,
-        "headline": _extend_headline(headline, functions),
-        "functions": {"rows": rows, "notes": list(_notes(table))},
+        "headline": headline,
+        "functions": {"rows": rows, "notes": list(_notes(table)), "last_worker_of": last_worker_of},
     }
 
 
@@ -141,7 +158,8 @@ def _kind_on_page(row: dict[str, Any], problem: dict[str, Any]) -> Any:
     return "silent" if problem["kind"] == "timeouts" and row.get("silent") else problem["kind"]
 
 
-def _extend_headline(headline: dict[str, Any], functions: list[dict[str, Any]]) -> dict[str, Any]:
+def _extend_headline(snapshot: dict[str, Any], functions: list[dict[str, Any]]) -> dict[str, Any]:
+    headline: dict[str, Any] = snapshot["headline"]
     problems = [
         (row["name"], {**problem, "kind": _kind_on_page(row, problem)})
         for row in functions
@@ -151,20 +169,31 @@ def _extend_headline(headline: dict[str, Any], functions: list[dict[str, Any]]) 
     if not problems:
         return headline
 
+    # The status has the unserved functions too. Its clauses stay, but the table's findings replace
+    # its own, because the table has the reports of all nodes.
+    unserved = snapshot["unserved_functions"]
     clauses = []
     for kind, template in _HEADLINES.items():
         names = [name for name, problem in problems if problem["kind"] == kind]
-        if names:
-            subject = f"{len(names)} functions" if names[1:] else one_line(names[0], MAX_NAME_WIDTH)
-            clauses.append(template.format(subject))
+        if names and not any(item["kind"] == kind for item in unserved):
+            clauses.append(template.format(name_functions(names)))
 
-    findings = headline["findings"]
+    marks = {(name, problem["kind"]) for name, problem in problems}
+    repeated = {
+        function_finding(item["name"], item["text"])
+        for item in unserved
+        if (item["name"], item["kind"]) in marks
+    }
+    findings = [item for item in headline["findings"] if item["text"] not in repeated]
     if any(problem["kind"] == "stuck" for _name, problem in problems):
         # The status has this node's stuck calls too.
         findings = [item for item in findings if not item["text"].startswith(STUCK_CALL_PREFIX)]
 
     level = headline["level"]
-    if level not in ("whole", "alone"):
+    if level in ("whole", "alone"):
+        cordoned_peers = sum(peer["cordoned"] for peer in snapshot["peers"].values())
+        clauses += describe_cordons(cordoned_peers, is_cordoned=snapshot["node"]["cordoned"])
+    else:
         clauses.insert(0, headline["text"])
     text = "; ".join(clauses)
     return {

@@ -6,8 +6,8 @@
 the status            `status.py` collects it; `status_service.py` exchanges it with peers
 the metrics           `metrics.py`, `function_metrics.py`
 a stop, and shards    `ownership.py` collects their status and their metrics
-the function table    `function_survey.py` collects it from the peers, and
-                      `lost_functions.py` remembers those whose last worker was lost
+the function table    `function_survey.py` collects it from the peers
+unserved functions    `workers.py` finds them, and the cordoned nodes
 a blocked event loop  `watchdog.py` keeps the peers connected, and logs the blocking code
 ====================  ====================================================================
 """

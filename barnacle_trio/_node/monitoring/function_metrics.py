@@ -1,12 +1,11 @@
 """Collects the metrics of a node's remote functions."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import get_args
 
 from barnacle_trio._calls.remote.statistics import FunctionStatistics
 from barnacle_trio._calls.table.counters import Durations, Outcome
-from barnacle_trio._calls.table.report import Lost
 from barnacle_trio._status.metric_types import (
     Histogram,
     HistogramSample,
@@ -14,6 +13,7 @@ from barnacle_trio._status.metric_types import (
     MetricKind,
     Sample,
 )
+from barnacle_trio._status.model import UnservedFunction
 
 # The upper bounds of the exported buckets, in seconds. Each is a bound of `Durations` too.
 EXPORTED_BOUNDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100)
@@ -81,10 +81,13 @@ def function_metrics(statistics: FunctionStatistics, *, final: bool) -> Iterator
     yield _metric("counter", "calls", "{call}", text, samples)
 
 
-def lost_function_metric(lost: Iterable[Lost]) -> Metric:
-    samples = [_sample(name, 1) for name in {function.name: None for function in lost}]
-    text = "1 for a function whose last worker was lost within the last hour."
-    return _metric("gauge", "lost", "{function}", text, samples)
+def unserved_metrics(functions: Sequence[UnservedFunction]) -> Iterator[Metric]:
+    for kind, text in (
+        ("lost", "1 for a function whose last worker was lost within the last hour."),
+        ("out_of_service", "1 for a function whose connected workers are cordoned or draining."),
+    ):
+        samples = [_sample(function.name, 1) for function in functions if function.kind == kind]
+        yield _metric("gauge", kind, "{function}", text, samples)
 
 
 def function_histograms(statistics: FunctionStatistics) -> tuple[Histogram, ...]:

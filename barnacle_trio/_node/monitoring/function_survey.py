@@ -8,22 +8,13 @@ from typing import Any
 
 import trio
 
-from barnacle_trio._base.errors import BarnacleError, ConfigurationError
+from barnacle_trio._base.errors import BarnacleError
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._beam.processes.groups import Groups, Scope
 from barnacle_trio._beam.protocol.probes import SERVICE_NAME
-from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._calls.table.merge import merge
-from barnacle_trio._calls.table.report import (
-    MAX_FUNCTIONS,
-    Declared,
-    Report,
-    decode_report,
-    encode_report,
-)
+from barnacle_trio._calls.table.report import Declared, Report, decode_report, encode_report
 from barnacle_trio._status.conditions import MISSING
 from barnacle_trio.etf import Atom
-from .lost_functions import function_of
 from .status import StatusCollector
 
 logger = logging.getLogger("barnacle_trio.node")
@@ -49,7 +40,6 @@ class FunctionSurvey:
     def __init__(
         self,
         name: NodeName,
-        groups: Groups,
         *,
         create_report: Callable[[], Report],
         view: StatusCollector,
@@ -57,7 +47,6 @@ class FunctionSurvey:
         max_bytes: int,
     ) -> None:
         self._name = name
-        self._groups = groups
         self._create_report = create_report
         self._view = view
         self._call = call
@@ -72,15 +61,8 @@ class FunctionSurvey:
         # The functions of the peers, by digest. Workers that run the same program share an entry.
         self._known: dict[str, Sequence[Declared]] = {}
 
-    def follow_workers(self) -> Scope | None:
-        """Follow the groups of workers from now on, so that the loss of a function is noticed."""
-        try:
-            return self._groups.scope(SCOPE)
-        except ConfigurationError:  # The program uses the name of the scope for something else.
-            return None
-
     def _own_report(self) -> Report:
-        return self._create_report()._replace(lost=self._view.lost_functions.current())
+        return self._create_report()._replace(lost=self._view.workers.lost())
 
     def encoded_report(self, known: list[Any], max_rows: int, max_bytes: int) -> bytes | None:
         """Return this node's report for a peer, or None if it cannot be made to fit."""
@@ -108,7 +90,7 @@ class FunctionSurvey:
 
     async def encoded_table(self) -> bytes:
         """Return the table as JSON, with as many of its rows as fit into a message."""
-        self.follow_workers()  # The peer may be a live page, which will ask again.
+        self._view.workers.follow()  # The peer may be a live page, which will ask again.
         table = await self.table()
         while self._encoded_table is None:
             data = json.dumps(table).encode()
@@ -135,7 +117,8 @@ class FunctionSurvey:
         reports[self._name] = self._own_report()
         tracks = self._view.overview.tracks.values()
         missing = [track.name for track in tracks if track.condition in MISSING]
-        return merge(reports, unreported, missing, silent)
+        out_of_service = self._view.workers.nodes_out_of_service()
+        return merge(reports, unreported, missing, silent, out_of_service)
 
     async def _request_reports(self, peers: list[NodeName]) -> tuple[dict[str, Report], set[str]]:
         """Return the reports, and the peers that did not respond within `REQUEST_TIMEOUT`."""
@@ -177,13 +160,12 @@ class FunctionSurvey:
     async def _find_functions(self, nodes: list[NodeName]) -> dict[str, set[str]]:
         """Return the names of the functions that nodes serve, from their ``pg`` groups."""
         await trio.lowlevel.checkpoint()
-        if not nodes or (scope := self.follow_workers()) is None:
+        if not nodes or (scope := self._view.workers.follow()) is None:
             return {}
 
         await scope.wait_for_discovery()
         functions: dict[str, set[str]] = {}
         for node in nodes[:MAX_SURVEYED_PEERS]:
             await trio.lowlevel.checkpoint()
-            keys = scope.keys_on(node)[: 4 * MAX_FUNCTIONS]  # A function has several groups.
-            functions[node] = {name for key in keys if (name := function_of(key))}
+            functions[node] = self._view.workers.functions_on([node])
         return functions

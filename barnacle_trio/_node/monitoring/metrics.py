@@ -23,7 +23,7 @@ from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS
 from barnacle_trio._status.conditions import CONDITION_ORDER, MISSING
 from barnacle_trio._status.metric_types import Histogram, Metric, MetricKind, Sample
 from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, BarnacleInfo
-from .function_metrics import function_histograms, function_metrics, lost_function_metric
+from .function_metrics import function_histograms, function_metrics, unserved_metrics
 from .ownership import shard_metrics
 from .status import StatusCollector
 
@@ -110,7 +110,7 @@ class NodeMetrics:
             *self._ownership_metrics(),
             *self._task_metrics(),
             *function_metrics(self._functions, final=final),
-            lost_function_metric(self._view.lost_functions.current()),
+            *unserved_metrics(self._view.unserved_functions()),
             *self._barnacle_metrics(final=final),
         )
 

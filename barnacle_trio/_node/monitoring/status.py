@@ -22,6 +22,7 @@ from barnacle_trio._beam.connections.peers import ConnectionManager
 from barnacle_trio._beam.owners.quorum_keeper import QuorumKeeper
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._calls.table.merge import describe_lost, describe_out_of_service
 from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS, CrashStreak, program_crashes
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio._execution.running import RunningCalls
@@ -45,13 +46,14 @@ from barnacle_trio._status.model import (
     SingletonsInfo,
     StatusFinding,
     StopInfo,
+    UnservedFunction,
     utc,
 )
-from barnacle_trio._status.ownership import add_ownership
+from barnacle_trio._status.ownership import add_ownership, describe_cordons
 from barnacle_trio._status.tracker import Overview
-from .lost_functions import LostFunctions
 from .ownership import shards_info, stop_info
 from .watchdog import LoopMonitor
+from .workers import KnownWorkers
 
 if TYPE_CHECKING:
     from barnacle_trio._calls.shards.snapshot import ShardsSnapshot
@@ -95,6 +97,7 @@ class StatusCollector:
         self._identity = manager.identity
         self._hidden = manager.settings.hidden
         self._is_member = manager.settings.member
+        self._allows_cordon = manager.settings.allow_cordon
         self._peers = manager.peers
         self._processes = processes
         self._network = network
@@ -107,7 +110,7 @@ class StatusCollector:
         self._get_shards = get_shards
         self.phase = manager.phase
         self.program_crashes = program_crashes()
-        self.lost_functions = LostFunctions(groups)
+        self.workers = KnownWorkers(manager, groups)
 
         self.overview = Overview(
             self._identity.name, connection=self._peers.get, phase=manager.phase
@@ -151,7 +154,7 @@ class StatusCollector:
             has_crashed = (
                 previous is not None and previous.peer_said_goodbye and not previous.peer_has_left
             )
-            self.lost_functions.record_peer_down(change, has_crashed=has_crashed)
+            self.workers.record_peer_down(change, has_crashed=has_crashed)
             self._min_connected = min(self._min_connected, self.overview.connected)
             return
 
@@ -171,7 +174,7 @@ class StatusCollector:
         if now >= self._next_health_check:
             self._next_health_check = now + HEALTH_CHECK_INTERVAL
             self._check_health(now)
-            self.lost_functions.update(now)
+            self.workers.update(now)
 
         if now >= self._step_deadline:
             # Skip connected peers. Only a barnacle changes their state, and it updates them itself.
@@ -238,6 +241,16 @@ class StatusCollector:
         snapshots = self._get_shards()
         return tuple(shards_info(snapshot, now, is_cordoned=is_cordoned) for snapshot in snapshots)
 
+    def unserved_functions(self) -> tuple[UnservedFunction, ...]:
+        functions = [
+            UnservedFunction(lost.name, "lost", describe_lost(lost)) for lost in self.workers.lost()
+        ]
+        functions += (
+            UnservedFunction(name, "out_of_service", describe_out_of_service(workers))
+            for name, workers in self.workers.functions_out_of_service().items()
+        )
+        return tuple(functions)
+
     def _end_step(self) -> None:
         totals = self.traffic_totals()
         sent = totals.sent_messages - self._totals_at_step_start.sent_messages
@@ -271,6 +284,10 @@ class StatusCollector:
             members = self._get_members()
             peers = {name: replace(peer, member=name in members) for name, peer in peers.items()}
 
+        cordoned_peers = self.workers.cordoned_nodes().intersection(peers)
+        for name in cordoned_peers:
+            peers[name] = replace(peers[name], cordoned=True)
+
         barnacles = tuple(barnacle._info(now) for barnacle in overview.barnacles)
         connected, sent, received = (
             zip(*self._history, strict=True) if self._history else ((), (), ())
@@ -288,8 +305,10 @@ class StatusCollector:
         )
         stop = self.stop(now)
         shards = self.shards(now)
+        unserved = () if left else self.unserved_functions()
         if not left:
-            summary = add_ownership(summary, stop, shards, is_cordoned=self.phase.is_cordoned)
+            cordons = describe_cordons(len(cordoned_peers), is_cordoned=self.phase.is_cordoned)
+            summary = add_ownership(summary, stop, shards, unserved, cordons)
 
         # These concern the node itself. They leave the level, and so exit codes, unchanged.
         warnings = (StatusFinding(None, None, text) for text in self._warnings(now))
@@ -310,10 +329,14 @@ class StatusCollector:
                 **self.traffic_totals()._asdict(),
                 member=self._is_member,
                 cordoned=self.phase.is_cordoned,
+                allow_cordon=self._allows_cordon,
+                has_work=(
+                    self.phase.has_work_to_hand_over or self._processes.work.count_for_cordon() > 0
+                ),
             ),
             peers=ReadOnlyDict(peers),
             barnacles=barnacles,
-            processes=self._processes_info(shards),
+            processes=self._processes_info(),
             hour=HourlyHistory(
                 step_s=HISTORY_STEP,
                 until=utc(wall - (now - self._step_deadline + HISTORY_STEP)),
@@ -327,6 +350,7 @@ class StatusCollector:
             stopped=stop,
             shards=shards,
             crashing_tasks=tuple(crashing_tasks[:MAX_REPORTED_TASKS]),
+            unserved_functions=unserved,
         )
 
     def encoded(self, max_bytes: int) -> bytes:
@@ -338,7 +362,8 @@ class StatusCollector:
 
             # These must not crowd out peers or events. The headline keeps their problems.
             singletons = status.get("singletons", {}).get("listed")
-            for items in (singletons, status["crashing_tasks"], status["shards"]):
+            lists = (status[key] for key in ("crashing_tasks", "shards", "unserved_functions"))
+            for items in (singletons, *lists):
                 while len(data) > max_bytes and items:
                     del items[len(items) // 2 :]
                     data = json.dumps(status).encode()
@@ -347,7 +372,7 @@ class StatusCollector:
                 return data
             max_peers //= 2
 
-    def _processes_info(self, shards: Iterable[ShardsInfo]) -> ProcessesInfo:
+    def _processes_info(self) -> ProcessesInfo:
         jobs: dict[str, dict[str, int]] = {}
         for (name, state), count in self._processes.jobs.items():
             jobs.setdefault(name, {})[state] = count
@@ -361,13 +386,11 @@ class StatusCollector:
             if len(inbox) > (longest.messages if longest is not None else 0):
                 longest = LongestMailbox(inbox.name or str(inbox.pid), len(inbox))
 
-        # The node's work includes its shards, because a drain waits for them.
-        held_shards = sum(info.owned + info.releasing for info in shards)
         return ProcessesInfo(
             mailboxes=mailboxes,
             waiting=waiting,
             longest=longest,
-            calls=len(self._processes.work) - held_shards,
+            calls=self._processes.work.count_calls(),
             dropped=sum(self._processes.dropped()) + self.undecodable,
             jobs=ReadOnlyDict({name: JobsInfo(**counts) for name, counts in jobs.items()}),
         )

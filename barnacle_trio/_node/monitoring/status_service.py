@@ -79,11 +79,16 @@ class StatusService:
         self._cache_expires = -1.0
         self._survey_lock = trio.Lock()
         self._next_survey_at = 0.0
+        manager.phase.watch_service(self._discard_status)
 
         # The functions that peers may call on this node.
         self.functions: Functions = {}
         if self._enabled:
             self.functions = {("erlang", "nodes"): self._list_visible_nodes}
+
+    def _discard_status(self) -> None:
+        """Whoever has cordoned or uncordoned the node must see that in the next status."""
+        self._cache_expires = -1.0
 
     def handle(self, peer: NodeName, payload: Any) -> None:
         """Handle a message to the status process. Anything but a call is ignored."""
@@ -135,8 +140,10 @@ class StatusService:
     async def _send_status(self, peer: NodeName, caller: Pid, tag: Any) -> None:
         surveyed = trio.Event()
         self._nursery.start_soon(self._survey_and_set, surveyed)
-        with trio.move_on_after(SURVEY_WAIT):
-            await surveyed.wait()  # Late replies appear in the next status.
+        with trio.move_on_after(SURVEY_WAIT):  # Late replies appear in the next status.
+            if (scope := self._view.workers.follow()) is not None:
+                await scope.wait_for_discovery()
+            await surveyed.wait()
 
         now = trio.current_time()
         if now >= self._cache_expires:

@@ -15,6 +15,7 @@ import trio
 from barnacle_trio import Node, RemoteError, current_node, open_node, remote
 from barnacle_trio._calls.table.render import add_to_snapshot, render_table
 from barnacle_trio._node.node import runtime_of
+from barnacle_trio._status.render import MessageRates, page_snapshot
 from barnacle_trio.cli import _functions as command
 from tests.calls.remote.shop import ONE, TWO, open_cluster
 from tests.metrics.test_metrics import metric_value
@@ -127,6 +128,10 @@ async def open_incident():
         nursery.cancel_scope.cancel()
 
 
+def snapshot_of(node, table):
+    return add_to_snapshot(page_snapshot(node.status().as_json(), MessageRates()), table)
+
+
 @pytest.fixture
 def diagnose(monkeypatch, capfd):
     """Return the command's exit code and remarks, and the page's headline, for a node's table."""
@@ -142,7 +147,7 @@ def diagnose(monkeypatch, capfd):
         monkeypatch.setattr(command.console, "configure_logging", lambda *_args, **_kwargs: None)
         code = await command.functions()
         remarks = re.findall(r"^! \w+: .*", capfd.readouterr().out, re.MULTILINE)
-        return code, "\n".join(remarks), add_to_snapshot(node.status().as_json(), table)["headline"]
+        return code, "\n".join(remarks), snapshot_of(node, table)["headline"]
 
     return diagnose
 
@@ -683,7 +688,7 @@ async def test_note_shows_where_cancelled_calls_hang(autojump_clock, diagnose, c
         await case(cluster)
         await trio.sleep(1)
         table = await runtime_of(cluster.caller).function_survey.table()
-        notes = add_to_snapshot(cluster.caller.status().as_json(), table)["functions"]["notes"]
+        notes = snapshot_of(cluster.caller, table)["functions"]["notes"]
         code, remarks, _headline = await diagnose(cluster.caller)
 
     assert (code, remarks, len(notes)) == (0, "", has_note)

@@ -133,6 +133,11 @@ def test_control_characters_do_not_reach_terminal():
     assert all(line.isprintable() for line in lines)
 
 
+def snapshot_with(headline):
+    node = {"name": "a@h", "cordoned": False}
+    return {"headline": headline, "node": node, "peers": {}, "unserved_functions": []}
+
+
 @pytest.mark.parametrize(
     ("level", "text", "new_level", "start"),
     [
@@ -142,7 +147,7 @@ def test_control_characters_do_not_reach_terminal():
     ],
 )
 def test_headline_reports_problems(level, text, new_level, start):
-    snapshot = {"headline": {"level": level, "text": text, "findings": []}}
+    snapshot = snapshot_with({"level": level, "text": text, "findings": []})
     idle = Report.create([EMBED], [], [])
     assert add_to_snapshot(snapshot, merge({"a@h": idle}, {}))["headline"] == snapshot["headline"]
 
@@ -162,7 +167,7 @@ def test_headline_reports_problems(level, text, new_level, start):
 def test_headline_of_node_without_peers(workers, text):
     headline = {"level": "alone", "text": "No other nodes", "findings": []}
     table = merge(dict.fromkeys(workers, Report.create([EMBED], [], [])), {})
-    snapshot = add_to_snapshot({"headline": headline, "node": {"name": "a@h"}}, table)
+    snapshot = add_to_snapshot(snapshot_with(headline), table)
     assert snapshot["headline"] == {**headline, "text": text}
 
 
@@ -174,3 +179,27 @@ def test_lost_functions_are_limited():
     fields["lost"] *= 101
     with pytest.raises(ValueError, match="at most 100 rows"):
         decode_report(json.dumps(fields).encode(), {}, 10)
+
+
+def test_loss_dates_from_its_first_witness():
+    def witness(worker, seconds):
+        return Report.create([], [], [])._replace(lost=[Lost("mail", worker, seconds)])
+
+    reports = {
+        "early@h": witness("mailer@h", 74),
+        "thawed@h": witness("mailer@h", 4),
+        "distant@h": witness("predecessor@h", 3000),
+    }
+    text = "! mail: its last worker, mailer@h, was lost 1 min 14 s ago"
+    assert render_table(merge(reports, {}))[-1] == text
+
+
+def test_cordoned_worker_does_not_hide_a_silent_one():
+    cordoned = Report.create([EMBED], [], [])._replace(is_draining=True)
+    table = merge({"a@h": cordoned}, {"b@h": ["embed"]}, silent={"b@h"})
+    assert [problem["kind"] for problem in table["functions"][0]["problems"]] == ["timeouts"]
+
+
+def test_queue_of_cordoned_worker_has_no_advice_about_slots():
+    table = merge({"a@h": REPORT._replace(is_draining=True)}, {})
+    assert "! embed: 58 calls are waiting, for up to 5.8 s" in render_table(table)
