@@ -1,6 +1,7 @@
 """Runs the actions behind the page's buttons."""
 
 import logging
+from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 import trio
@@ -19,6 +20,9 @@ GRACE = 10.0  # seconds for running calls, in a drain and in a cordon
 # An action is refused if the browser's snapshot is older than this many seconds. The request may
 # have waited in a socket while the process was frozen, and its user no longer expects an effect.
 MAX_SNAPSHOT_AGE = 8.0
+# Seconds to wait for the reply to a cordon. A node refuses one immediately, but otherwise replies
+# only when its work has ended, and the buttons must not be disabled for that long.
+CORDON_REPLY_TIMEOUT = 1.0
 
 
 class ActionRefused(Exception):
@@ -44,33 +48,48 @@ class Controls(Protocol):
     async def run(self, command: dict[str, Any], by: str, nursery: trio.Nursery, /) -> str:
         """Run an action for the user ``by``, or start it in ``nursery`` if it takes long.
 
-        Return a one-line message for that user, or raise `ActionRefused`.
+        Return a one-line message for the log, or raise `ActionRefused`. The page
+        shows only that of a refresh, because it derives other effects from the node's state.
         """
 
 
 class PeerControls:
-    """Cordons and uncordons the node ``name`` in another process. ``call`` is `Node.call`."""
+    """Cordons and uncordons the node ``name`` in another process.
 
-    def __init__(self, call: Call, name: NodeName) -> None:
+    ``call`` is `Node.call`, and ``read`` returns the status of that node.
+    """
+
+    def __init__(
+        self, call: Call, read: Callable[[], Awaitable[dict[str, Any]]], name: NodeName
+    ) -> None:
         self._call = call
+        self._read = read
         self._name = name
 
     def offered(self, status: dict[str, Any]) -> list[str]:
-        return ["uncordon" if status["node"]["cordoned"] else "cordon"]
+        node = status["node"]
+        if not node.get("allow_cordon", True):  # Version 3.0.0 lacks this key.
+            return []
+        return ["uncordon" if node["cordoned"] else "cordon"]
 
     async def run(self, command: dict[str, Any], _by: str, _nursery: trio.Nursery, /) -> str:
         try:
             match command:
                 case {"action": "cordon", "creation": int(creation)}:
-                    if await request_cordon(self._call, self._name, grace=GRACE, creation=creation):
-                        return "Cordoned. Its work has ended or moved."
-                    return "The node still has work, or was uncordoned: see its events."
+                    await self._cordon(creation)
+                    return "Cordoned."
                 case {"action": "uncordon", "creation": int(creation)}:
                     await request_uncordon(self._call, self._name, creation=creation)
                     return "The node is back in service."
         except BarnacleError as error:
             raise ActionRefused(f"{one_line(error, 400)}.", 409) from error
         raise ActionRefused("Unknown action.")
+
+    async def _cordon(self, creation: int) -> None:
+        with trio.move_on_after(CORDON_REPLY_TIMEOUT) as scope:
+            await request_cordon(self._call, self._name, grace=GRACE, creation=creation)
+        if scope.cancelled_caught and not (await self._read())["node"]["cordoned"]:
+            raise ActionRefused("The node has not confirmed the cordon: try again.", 409)
 
 
 class NodeControls:
@@ -111,7 +130,7 @@ class NodeControls:
             case {"action": "cordon"}:
                 self._runtime.cordon.start(GRACE)
                 nursery.start_soon(self._runtime.cordon.wait, GRACE)  # It logs unfinished work.
-                return f"Cordoned. Running calls have {GRACE:g} s to finish."
+                return "Cordoned."
             case {"action": "uncordon"}:
                 await node.uncordon()
                 return "The node is back in service."

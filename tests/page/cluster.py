@@ -1,10 +1,12 @@
 """A cluster whose page is open in a browser. Import this only if playwright is installed."""
 
+import subprocess
 from pathlib import Path
 
 from playwright.sync_api import expect
 
-from tests.support.page_lab import run_nodes
+from tests.support.cli_lab import command, environ
+from tests.support.page_lab import COOKIE, run_nodes
 from tests.support.ports import free_port
 
 TOKEN = "a token that is long enough for a page"
@@ -38,6 +40,26 @@ class Cluster:
     def run(self, *names, **options):
         options = {"everybody": self._names, "poll_interval": 1.0, **options}
         return self._stack.enter_context(run_nodes(*names, port=self.port, **options))
+
+    def barnacle(self, *arguments):
+        """Run the command, and return its exit code and its output."""
+        with self._start_command(*arguments) as process:
+            output, _ = process.communicate()
+        return process.returncode, output
+
+    def open_page_command(self, name):
+        """Serve a node's page with ``barnacle page --control``, and open it."""
+        arguments = ("page", name, "--control", "--port", "0")
+        process = self._stack.enter_context(self._start_command(*arguments))
+        self._stack.callback(process.kill)
+        self._token = TOKEN
+        self.shop.url = f"{process.stdout.readline().strip()}/"
+        return self.open_tab()
+
+    def _start_command(self, *arguments):
+        env = environ(BARNACLE_COOKIE=COOKIE, BARNACLE_PAGE_TOKEN=TOKEN)
+        line = command(*arguments, "--fixed-port", str(self.port))
+        return subprocess.Popen(line, env=env, stdout=subprocess.PIPE, text=True)
 
     def open_tab(
         self, *, width=1600, height=1000, theme="light", before_load=lambda page: None, **options

@@ -56,6 +56,27 @@ def test_function_stays_after_its_only_worker_was_killed(cluster):
     expect(page.locator("#functions")).to_be_hidden()
 
 
+def test_thawed_worker_does_not_change_the_time_of_a_loss(cluster):
+    options = {"failure_timeout": 60.0}
+    page = cluster.open(SHOP, CART, MAIL, barnacle_options=options)
+    mail = cluster.run(MAIL, serves=["send_mail"], **options)
+    cart = cluster.run(CART, serves=["quote"], page={}, **options)
+    cart_page = cluster.open_tab()
+    cart_page.goto(cart.url)
+    for tab in (page, cart_page):
+        expect(tab.locator("#function-rows tr")).to_have_count(2)
+        expect(tab.locator("#headline")).to_have_text("All 2 other nodes are up")
+
+    cart.process.send_signal(signal.SIGSTOP)
+    mail.process.kill()
+    loss = page.locator("#findings li", has_text="its last worker")
+    expect(loss).to_contain_text(re.compile(r"lost \d\d s ago"))
+    cart.process.send_signal(signal.SIGCONT)
+    for tab in (page, cart_page):
+        expect(tab.locator("#function-rows .mark")).to_have_text(["no worker"])
+        assert re.search(r"lost \d\d s ago", tab.locator("#findings").text_content())
+
+
 def test_rare_calls_that_always_fail_are_marked(cluster):
     options = {"serves": ["send_mail"], "calls": [("send_mail", "a@example.org", 5, 2)]}
     page = cluster.open(SHOP, barnacle_options=options)
@@ -110,14 +131,16 @@ def test_result_of_an_action_ends_with_its_state(cluster):
     page.click("#pause")
     page.get_by_text("5 minutes", exact=True).click()
     expect(page.locator("#paused")).to_be_visible()
-    page.wait_for_timeout(1500)
-    expect(result).to_have_text("Paused for 5 minutes.")
+    expect(result).to_be_hidden()  # The banner shows the result.
     end = re.search(r"resumes at (\S+)\.", page.locator("#paused").text_content())[1]
     expect(page.locator("#events")).to_contain_text(f"paused until {end},")
 
     other.get_by_role("button", name="Resume and refresh").click()
     expect(other.locator("#action-result")).to_contain_text("The pause has ended.")
-    expect(result).to_be_hidden()
+    expect(page.locator("#paused")).to_be_hidden()
+    page.click("#pause")
+    page.get_by_text("5 minutes", exact=True).click()
+    expect(other.locator("#action-result")).to_be_hidden()
 
     page.locator("#refresh").press("Enter")
     expect(result).to_contain_text("Refreshed")
@@ -139,6 +162,16 @@ def test_dialog_does_not_outlive_the_incarnation(cluster):
     expect(page.locator("#drain-dialog")).to_be_hidden()
     expect(page.locator("#drain")).to_be_enabled()
     expect(page.locator("#headline")).to_have_text("No other nodes found yet")
+
+
+def test_note_on_a_closed_dialog_ends_with_the_outage(cluster):
+    page = cluster.open(SHOP, control=True)
+    prepare_drain(page)
+    cluster.shop.process.send_signal(signal.SIGSTOP)
+    expect(page.locator("#action-result")).to_contain_text("The node does not respond")
+    cluster.shop.process.send_signal(signal.SIGCONT)
+    expect(page.locator("#stale-banner")).to_be_hidden()
+    expect(page.locator("#action-result")).to_be_hidden()
 
 
 def test_drain_that_waited_for_a_frozen_node_is_refused(cluster):

@@ -39,8 +39,7 @@ def test_cordon_moves_the_shards_and_back(cluster):
 
     page.locator("#cordon").press("Enter")
     page.locator("#confirm-cordon").press("Enter")
-    expect(page.locator("#cordoned")).to_be_visible()
-    expect(page.locator("#action-result")).to_contain_text("Cordoned.")
+    expect(page.locator("#cordoned")).to_contain_text("Its work has ended or moved")
     expect(page.locator("#shards")).to_contain_text("0 owned here, 0 open keys")
     expect(page.locator("#shards dd")).to_have_text(["16"])
     expect(page).to_have_title(f"cordoned · {SHOP}")
@@ -51,6 +50,15 @@ def test_cordon_moves_the_shards_and_back(cluster):
     expect(page.locator("#cordoned")).to_be_hidden()
     expect(page.locator("#cordon")).to_be_focused()
     expect(page.locator("#shards dt")).to_have_text([CART, SHOP])
+
+
+def test_failed_exits_change_the_icon_of_the_shards(cluster):
+    page = cluster.open(SHOP, CART, barnacle_options={"unsaved_feeds": FEEDS})
+    expect(page.locator("#shards")).to_contain_text("40 open keys")
+    cluster.run(CART, unsaved_feeds=FEEDS)
+    expect(page.locator("#shards")).to_contain_text("failed exits")
+    expect(page.locator("#shards")).not_to_contain_text("moving")
+    expect(page.locator("#shards .icon.away")).to_be_visible()
 
 
 def test_key_that_keeps_crashing_stays_text(cluster):

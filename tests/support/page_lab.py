@@ -10,7 +10,7 @@ import random
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Literal
 
@@ -146,7 +146,15 @@ async def send_mail(address: str) -> None:
     raise OSError("the mail server is down")
 
 
-FUNCTIONS = {f.__name__: f for f in (embed, quote, tokens, markup, other_markup, send_mail)}
+released = trio.Event()
+
+
+@remote
+async def export(name: str) -> None:
+    await released.wait()
+
+
+FUNCTIONS = {f.__name__: f for f in (embed, quote, tokens, markup, other_markup, send_mail, export)}
 FEEDS = Shards("feeds", str)
 
 
@@ -154,6 +162,12 @@ async def poll_feed(key):
     if key.startswith("<"):
         raise ConnectionRefusedError
     await trio.sleep_forever()
+
+
+@asynccontextmanager
+async def fail_to_save(_key):
+    yield
+    raise OSError("the disk is full")
 
 
 async def keep_calling(node, function, argument, timeout, interval=0.02):
@@ -173,6 +187,8 @@ async def run_commands(nodes, everybody):
     """Run the commands that arrive on standard input.
 
     - ``drain NAME``: drain a node of this process.
+    - ``cordon NAME``, ``uncordon NAME``: take such a node out of service, or put it back.
+    - ``release``: let the calls of `export` end.
     - ``forget NAME``: remove a name from discovery.
     - ``disconnect NAME PEER``: wait until a node is connected to a peer, then disconnect it.
     """
@@ -181,6 +197,12 @@ async def run_commands(nodes, everybody):
         match words:
             case ["drain", name]:
                 await nodes[name].drain(0)
+            case ["cordon", name]:
+                await nodes[name].cordon(grace=1)
+            case ["uncordon", name]:
+                await nodes[name].uncordon()
+            case ["release"]:
+                released.set()
             case ["forget", name]:
                 everybody.remove(name)
             case ["disconnect", name, peer]:
@@ -205,6 +227,8 @@ async def main(
     merge_error=None,
     crashing_tasks=(),
     feeds=None,
+    unsaved_feeds=None,
+    allow_cordon=False,
     page_port=0,
     **options,
 ):
@@ -216,17 +240,19 @@ async def main(
     the arguments of `keep_calling`. ``merge_error`` adds a source that fails: "timeout" or "bug".
     Each node also runs ``singletons``, which are pairs of a name and ``at_least``.
     ``crashing_tasks`` are the names of supervised children that always crash. ``feeds`` are the
-    keys of sharded tasks, of which those that start with ``<`` crash.
+    keys of sharded tasks, of which those that start with ``<`` crash. ``unsaved_feeds`` are keys
+    whose exits fail.
     """
     strategy = Registry(everybody)
     if merge_error is not None:
         strategy = merge(strategy, Registry((), merge_error))
 
     settings = {"cookie": cookie, "epmd": FixedPort(port), "failure_timeout": failure_timeout}
+    settings |= {"member": member, "allow_cordon": allow_cordon}
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         nodes = {}
         for name in names:
-            node = await stack.enter_async_context(open_node(name, member=member, **settings))
+            node = await stack.enter_async_context(open_node(name, **settings))
             nodes[name] = node
             if len(nodes) == 1 or all_discover:
                 await stack.enter_async_context(open_barnacle(strategy, node, **options))
@@ -241,6 +267,8 @@ async def main(
                 nursery.start_soon(run)
             if feeds is not None:
                 await nursery.start(node.run_sharded, FEEDS, poll_feed, feeds)
+            if unsaved_feeds is not None:
+                await nursery.start(node.serve, FEEDS.implement(fail_to_save, keys=unsaved_feeds))
         for task in crashing_tasks:
             await nursery.start(supervise, ChildSpec(task, crash))
         if page is not None:

@@ -7,6 +7,7 @@ const BUTTONS = {look: "refresh", pause: "pause", resume: "resume", cordon: "cor
 // Each of these buttons appears in the place of the other.
 const COUNTERPARTS = {pause: "resume", resume: "pause", cordon: "uncordon", uncordon: "cordon"};
 const ACTION_TIMEOUT_MS = 60000; // A refresh waits for its dials.
+const MAX_NAMED_SERVICES = 3;
 
 let snapshot = null;
 let isStale = false;
@@ -21,9 +22,9 @@ export async function ownMessage(response) {
   return response.headers.has("Barnacle-Page") ? (await response.text()).trim() : "";
 }
 
-function showResult(text) {
+function showResult(text, {isAboutOutage = false} = {}) {
   $("action-result").textContent = text;
-  result = {shownAt: performance.now(), state: null};
+  result = {shownAt: performance.now(), state: null, isAboutOutage};
 }
 
 /** Remove the result of an action once it no longer describes the node. */
@@ -32,6 +33,18 @@ function expireResult() {
   const state = JSON.stringify([snapshot.barnacles.map(({state}) => state), snapshot.actions]);
   result.state ??= state;
   if (state !== result.state) showResult("");
+}
+
+/** Warn in the dialogs if no other connected worker would take over a function or shards. */
+function drawLastWorker() {
+  const shards = snapshot.shards.filter(([, , , shares]) => shares.length === 1 && shares[0][0] === snapshot.node.name);
+  const names = [...snapshot.functions?.last_worker_of ?? [], ...shards.map(([name]) => name)];
+  const more = names.length > MAX_NAMED_SERVICES ? ` and ${names.length - MAX_NAMED_SERVICES} more` : "";
+  const subject = names.slice(0, MAX_NAMED_SERVICES).join(", ") + more;
+  for (const warning of document.querySelectorAll(".last-worker")) {
+    warning.hidden = !names.length;
+    setText(warning, `Among the connected nodes, this is the last worker in service of ${subject}. Without a worker, calls wait.`);
+  }
 }
 
 function updateButtons() {
@@ -47,14 +60,18 @@ async function sendAction(action, parameters = {}) {
   const body = JSON.stringify({action, ...target, clock: snapshot.clock, ...parameters});
   const headers = {"Content-Type": "application/json"};
   const sentAt = performance.now();
+  let response = null;
   let message = "";
   try {
-    message = await ownMessage(await fetch("actions", {method: "POST", headers, body, signal: AbortSignal.timeout(ACTION_TIMEOUT_MS)}));
+    response = await fetch("actions", {method: "POST", headers, body, signal: AbortSignal.timeout(ACTION_TIMEOUT_MS)});
+    message = await ownMessage(response);
   } catch {
     // The message below covers this too.
   }
 
-  showResult(message || `No response from ${target.node} after ${formatDuration((performance.now() - sentAt) / 1000)}.`);
+  if (!message) showResult(`No response from ${target.node} after ${formatDuration((performance.now() - sentAt) / 1000)}.`);
+  // The banners and the headline show the effects of the other actions. Unlike a message, they follow the node's state.
+  else if (!response.ok || action === "look") showResult(message);
   isActionInFlight = false;
   updateButtons();
 }
@@ -64,7 +81,7 @@ function abortDialog(reason) {
   const dialog = document.querySelector("dialog[open]");
   if (!dialog) return;
   dialog.close("");
-  showResult(`${reason}, so nothing was done.`);
+  showResult(`${reason}, so nothing was done.`, {isAboutOutage: isStale});
 }
 
 function drawButtons() {
@@ -72,13 +89,14 @@ function drawButtons() {
   for (const [action, id] of Object.entries(BUTTONS)) $(id).hidden = !snapshot.actions.includes(action);
   if (focused in COUNTERPARTS && $(focused).hidden) $(COUNTERPARTS[focused]).focus();
 
+  $("no-cordon").hidden = snapshot.actions.length > 0 || snapshot.node.allow_cordon || snapshot.headline.level === "stopped";
   setText($("refresh"), snapshot.actions.includes("resume") ? "Resume and refresh" : "Refresh now");
   updateButtons();
 }
 
 export function drawActions(latest, stale) {
   const hasRestarted = snapshot !== null && latest.node.creation !== snapshot.node.creation;
-  if (hasRestarted || (stale && !isStale)) showResult("");
+  if (hasRestarted || (stale && !isStale) || (!stale && result.isAboutOutage)) showResult("");
   snapshot = latest;
   isStale = stale;
 
@@ -90,6 +108,7 @@ export function drawActions(latest, stale) {
   $("read-only").hidden = snapshot.control;
   expireResult();
   drawButtons();
+  drawLastWorker();
 }
 
 function onPress(id, handler) {

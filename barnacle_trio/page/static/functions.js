@@ -9,11 +9,12 @@ const COLUMNS = ["Workers", "Slots in use", "Waiting", "Calls/s", "Median", "95t
 // The column that shows each kind of problem.
 const PROBLEM_COLUMNS = {
   deadlock: "Slots in use", batch: "Gave up", queue: "Waiting", stuck: "Slots in use", errors: "Errors", timeouts: "Gave up",
-  lost: "Workers", silent: "Workers",
+  lost: "Workers", out_of_service: "Workers", silent: "Workers",
 };
 const PROBLEM_LABELS = {
   deadlock: "deadlock", batch: "slow batches", queue: "long wait", stuck: "stuck call", errors: "failing calls",
   timeouts: "timeouts", signatures: "signatures differ", lost: "no worker", silent: "no response",
+  out_of_service: "out of service",
 };
 
 $("function-columns").append(...COLUMNS.map((title) => html("th", "num", title)));

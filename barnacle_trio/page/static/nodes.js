@@ -243,7 +243,7 @@ function clusterTimeline({connected, step, until}, current, expected, now, span)
 
 const narrowScreen = matchMedia("(max-width: 700px)");
 const groupingThreshold = () => (narrowScreen.matches ? 12 : 40); // With more peers, rows are grouped.
-const MAX_ROWS_PER_CONDITION = 8; // while rows are grouped; all peers that are up share one row
+const MAX_ROWS_PER_CONDITION = 8; // while rows are grouped; peers that are up and in service share one row
 const MAX_DEPARTED_ROWS = 5; // for peers that departed within the last hour
 const TIMELINE_REDRAW_MS = 10000; // about one pixel
 // Timeline lengths in seconds. A young node gets a short one. Each divides into four whole minutes.
@@ -428,7 +428,11 @@ export function drawNodes(snapshot) {
     if (DEPARTED.has(condition)) continue;
     const peers = matching.filter(([, peer]) => peer.condition === condition);
     let limit = peers.length;
-    if (isGrouped) limit = condition === "up" ? 0 : MAX_ROWS_PER_CONDITION;
+    if (isGrouped) {
+      peers.sort(([, a], [, b]) => b.cordoned - a.cordoned);
+      const notable = condition === "up" ? peers.filter(([, peer]) => peer.cordoned) : peers;
+      limit = Math.min(notable.length, MAX_ROWS_PER_CONDITION);
+    }
     rows.push(...drawPeerRows(peers.slice(0, limit)));
 
     const grouped = peers.slice(limit);

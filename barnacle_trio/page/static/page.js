@@ -365,6 +365,7 @@ function draw() {
   drawHeader(stale);
   drawPausedBanner();
   $("cordoned").hidden = !snapshot.node.cordoned;
+  setText($("cordon-progress"), snapshot.cordon_progress ?? "");
   drawSummary(stale);
   drawActions(snapshot, stale);
   drawFunctions(snapshot);
