@@ -1,10 +1,16 @@
 import sys
+from contextlib import AsyncExitStack
 from functools import cache
+from pathlib import Path
 
 import pytest
 
+from tests.compatibility.node_process import open_node_process
 from tests.compatibility.releases import TODAY, environment, extract
+from tests.support.beam import COOKIE, unique
 from tests.support.process import ROOT, run_program
+
+OWNER_PROGRAM = Path(__file__).with_name("owner_node.py")
 
 
 @pytest.fixture(scope="session")
@@ -33,3 +39,16 @@ def run_version(package_root):
         return run_program(*command, cwd=root, env=environment(root))
 
     return run
+
+
+@pytest.fixture
+async def open_owner(mapper, package_root):
+    """A function that starts `owner_node.py` with a release, or with `TODAY`."""
+
+    async def open_(version):
+        name = unique(f"owner_{version}")
+        process = open_node_process(package_root(version), OWNER_PROGRAM, name, COOKIE)
+        return await stack.enter_async_context(process)
+
+    async with AsyncExitStack() as stack:
+        yield open_

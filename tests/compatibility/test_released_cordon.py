@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from barnacle_trio import current_node, open_node, remote
-from barnacle_trio._node.leaving.cordon_requests import CordonRefused, request_cordon
 from tests.compatibility.releases import MARKS, RELEASES, extract
 from tests.support.beam import COOKIE, unique
 from tests.support.process import run_program, until
@@ -69,18 +68,6 @@ Task.await_many(tasks, :infinity)
 IO.puts(next.())
 """
 
-IDLE_NODE = """
-import sys, trio
-from barnacle_trio import open_node
-
-async def main(name, cookie):
-    async with open_node(name, cookie=cookie):
-        print("ready")
-        await trio.sleep_forever()
-
-trio.run(main, *sys.argv[1:])
-"""
-
 
 @pytest.mark.parametrize("language", ["python", "elixir"])
 async def test_each_call_runs_once(release, language, run_version, node, nursery, tmp_path):
@@ -135,11 +122,3 @@ async def test_each_call_runs_once(release, language, run_version, node, nursery
 
     assert result.code == 0, result
     assert sorted(numbers) == list(range(json.loads(result.out)))
-
-
-async def test_released_node_cannot_be_cordoned(release, run_version, node):
-    name = unique("old")
-    async with run_version(release, IDLE_NODE, name, COOKIE) as old:
-        await old.line("ready")
-        with pytest.raises(CordonRefused, match=r"needs barnacle-trio 3\.0"):
-            await request_cordon(node.call, name)

@@ -3,7 +3,7 @@
 import pytest
 
 from barnacle_trio import open_node
-from tests.compatibility.releases import MARKS, RELEASES, TODAY
+from tests.compatibility.releases import BOTH_DIRECTIONS, MARKS, RELEASES, TODAY
 from tests.node.leaving.test_delivery_sockets import LARGE, STORE, hide_counters, thaw_later
 from tests.node.leaving.test_dropped_messages import SMALL_STORE
 from tests.support.beam import COOKIE, unique
@@ -35,30 +35,32 @@ async def test_busy_released_node_gets_everything(
 
 FLOOD = """
 import sys, trio
-from barnacle_trio import open_node
+from barnacle_trio import PeerUnreachable, open_node
 
 async def main(name, cookie, store):
-    async with open_node(name, cookie=cookie) as node:
-        for _ in range(100):
-            await node.send(("inbox", store), bytes(1000))
-        assert await node.ping(store)
-        assert node.status().peers[store].downs == 0
+    try:
+        async with open_node(name, cookie=cookie) as node:
+            for _ in range(100):
+                await node.send(("inbox", store), bytes(1000))
+            assert await node.ping(store)
+            assert node.status().peers[store].downs == 0
+    except PeerUnreachable as error:
+        print(error)
 
 trio.run(main, *sys.argv[1:])
 """
 
 
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("is_sender_released", [True, False])
-async def test_drop_disturbs_neither_version(run_version, release, is_sender_released):
-    sender, receiver = (release, TODAY) if is_sender_released else (TODAY, release)
+@pytest.mark.parametrize(("sender", "receiver"), BOTH_DIRECTIONS)
+async def test_sender_learns_of_a_dropped_message(run_version, sender, receiver):
     name = unique("store")
     async with run_version(receiver, SMALL_STORE, name, COOKIE) as store:
         await store.line("ready")
         async with run_version(sender, FLOOD, unique("script"), COOKIE, name) as script:
             result = await script.end(None)
         await store.wait(lambda: "is full" in store.err)
-    assert (script.process.returncode, result.err) == (0, "")
+    assert result.code == 0, result
+    assert "dropped" in result.out
 
 
 MEASURE = """

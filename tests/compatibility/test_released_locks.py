@@ -1,16 +1,12 @@
 """A released node and today's nodes share locks and singletons."""
 
-from contextlib import AsyncExitStack
-
 import pytest
 import trio
 
 from barnacle_trio import open_node
-from tests.beam.owners.test_healthy_network import running
-from tests.compatibility.releases import MARKS, RELEASES
+from tests.compatibility.releases import BOTH_DIRECTIONS, MARKS, RELEASES
 from tests.node.leaving.test_drain_name import drain_during_call
 from tests.support.beam import COOKIE, unique
-from tests.support.process import until
 
 pytestmark = MARKS
 
@@ -53,49 +49,58 @@ async def test_released_replacement_waits_for_the_lock(run_version, release):
             nursery.cancel_scope.cancel()
 
 
-SINGLETON = """
-import sys, trio
-from barnacle_trio import open_node
+@pytest.mark.parametrize("versions", BOTH_DIRECTIONS, ids="-".join)
+async def test_lock_excludes_the_other_version(open_owner, versions):
+    holder, rival = [await open_owner(version) for version in versions]
+    await holder.run("connect", rival.name)
 
-async def job():
-    print("running", flush=True)
-    await trio.to_thread.run_sync(sys.stdin.readline)
-
-async def main(name, cookie, peer):
-    async with open_node(name, cookie=cookie, member=True) as node:
-        await node.connect(peer)
-        await node.members.wait_value(bool)
-        async with node.lock("x", wait=False) as held:
-            print("lock", held, flush=True)
-        await node.run_singleton("job", job)
-
-trio.run(main, *sys.argv[1:])
-"""
+    # A name of more than 64 bytes travels as its digest.
+    for name in ("short", "long" * 20, ["nested", 1, {"key": 2.5}]):
+        await holder.run("lock", name)
+        assert not await rival.run("is_free", name)
+        assert await rival.run("is_free", [name])
+        await holder.run("unlock", name)
+        await rival.wait_for(True, "is_free", name)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-async def test_singleton_moves_to_a_release_and_back(run_version, release):
-    starts = []
+@pytest.mark.parametrize("versions", BOTH_DIRECTIONS, ids="-".join)
+async def test_new_connection_settles_the_locks(open_owner, versions):
+    holder, peer = [await open_owner(version) for version in versions]
+    await holder.run("connect", peer.name)
+    for name in ("kept", "released"):
+        await holder.run("lock", name)
 
-    async def job():
-        starts.append(trio.current_time())
-        await trio.sleep_forever()
+    await holder.run("disconnect", peer.name)
+    await peer.wait_for([], "peers")
+    await holder.run("unlock", "released")
+    await holder.run("lock", "new")
+    for node in (holder, peer):
+        await node.run("lock", "both")
+    assert not await peer.run("is_free", "released")
 
-    async with (
-        open_node(unique("today"), cookie=COOKIE, member=True) as node,
-        AsyncExitStack() as stack,
-    ):
-        async with node.lock("x"), running(node.run_singleton, "job", job):
-            await until(lambda: starts)
-            program = run_version(release, SINGLETON, unique("old"), COOKIE, node.name)
-            released = await stack.enter_async_context(program)
-            assert await released.line("lock") == "lock False"
-            await trio.sleep(0.5)
-            assert "running" not in released.out
-        await released.line("running")
+    await holder.run("connect", peer.name)
+    for node in (holder, peer):
+        await node.wait_for(["both"], "lost_locks")
+    await peer.wait_for(True, "is_free", "released")
 
-        async with running(node.run_singleton, "job", job):
-            await trio.sleep(0.5)
-            assert len(starts) == 1
-            await released.write("\n")
-            await until(lambda: len(starts) == 2)
+    # Without a connection, only the peer's own grants can refuse these.
+    await holder.run("disconnect", peer.name)
+    await peer.wait_for([], "peers")
+    for name in ("kept", "new"):
+        assert not await peer.run("is_free", name)
+
+
+@pytest.mark.parametrize("versions", BOTH_DIRECTIONS, ids="-".join)
+async def test_singleton_moves_to_the_other_version(open_owner, versions):
+    first, second = [await open_owner(version) for version in versions]
+    await first.run("connect", second.name)
+    await first.run("run_singleton")
+    await first.wait_for(1, "singleton_starts")
+    assert not await second.run("is_singleton_lock_free")
+
+    await second.run("run_singleton")
+    await second.wait_for(first.name, "singleton_owner")
+    assert await second.run("singleton_starts") == 0
+
+    await first.program.kill()
+    await second.wait_for(1, "singleton_starts")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY
+from tests.compatibility.releases import BOTH_DIRECTIONS, MARKS
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -56,10 +56,8 @@ async def main(name, cookie, worker):
 trio.run(main, *sys.argv[1:])
 """
 
-PAIRS = [(TODAY, TODAY), *((old, TODAY) for old in RELEASES), *((TODAY, old) for old in RELEASES)]
 
-
-@pytest.mark.parametrize(("caller_version", "worker_version"), PAIRS, ids=str)
+@pytest.mark.parametrize(("caller_version", "worker_version"), BOTH_DIRECTIONS, ids=str)
 async def test_model_with_unset_fields(mapper, run_version, caller_version, worker_version):
     name = unique("worker")
     async with run_version(worker_version, WORKER, name, COOKIE) as worker:
@@ -114,13 +112,12 @@ trio.run(serve if len(sys.argv) == 3 else call, *sys.argv[1:])
 """
 
 
-@pytest.mark.parametrize(("caller_version", "worker_version"), PAIRS, ids=str)
-async def test_either_side_runs_the_validator(mapper, run_version, caller_version, worker_version):
+@pytest.mark.parametrize(("caller_version", "worker_version"), BOTH_DIRECTIONS, ids=str)
+async def test_records_with_validators(mapper, run_version, caller_version, worker_version):
     name = unique("worker")
     async with run_version(worker_version, RECORDS, name, COOKIE) as worker:
         await worker.line("ready", seconds=TIMEOUT_SECONDS)
         async with run_version(caller_version, RECORDS, unique("py"), COOKIE, name) as caller:
             line = await caller.line("report", seconds=TIMEOUT_SECONDS)
 
-    error = "ConversionError" if caller_version == TODAY else "RemoteError"
-    assert line.strip() == f"report [Transfer(cents=5)] price=Decimal('1.50') set() {error}"
+    assert line.strip() == "report [Transfer(cents=5)] price=Decimal('1.50') set() ConversionError"

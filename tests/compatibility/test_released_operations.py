@@ -5,11 +5,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY
+from tests.compatibility.releases import BOTH_DIRECTIONS, COMMAND, MARKS
 from tests.support.beam import COOKIE, unique
 
-PAIRS = [pair for release in RELEASES for pair in ((release, TODAY), (TODAY, release))]
-pytestmark = [*MARKS, pytest.mark.parametrize(("worker_version", "version"), PAIRS)]
+pytestmark = [*MARKS, pytest.mark.parametrize(("worker_version", "version"), BOTH_DIRECTIONS)]
 
 TIMEOUT_SECONDS = 150
 
@@ -49,12 +48,6 @@ async def main(name, cookie):
             nursery.cancel_scope.cancel()
 
 trio.run(main, *sys.argv[1:])
-"""
-
-COMMAND = f"""
-import os, runpy
-os.environ["BARNACLE_COOKIE"] = {COOKIE!r}
-runpy.run_module("barnacle_trio", run_name="__main__")
 """
 
 # Lists the worker until it drains. From then on, only its announcement keeps it from being pruned.

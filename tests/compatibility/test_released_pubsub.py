@@ -64,7 +64,7 @@ async def test_released_node_reads_typed_messages_also_after_a_reconnect(run_ver
             await node.disconnect(name)
 
 
-# It publishes before it has met anyone. Then it sends back each message, or "missed".
+# It publishes before it has met anyone. Then it sends back each message, or prints "missed".
 TYPED_ECHO = """
 import sys, typing, trio
 from barnacle_trio import MissedMessages, Topic, open_node, open_pubsub
@@ -82,8 +82,10 @@ async def main(name, cookie):
         await pubsub.broadcast("back", "early")
         print("ready", flush=True)
         async for message in messages:
-            answer = "missed" if isinstance(message, MissedMessages) else message
-            await pubsub.broadcast(Topic("back", Paid | str), answer)
+            if isinstance(message, MissedMessages):
+                print("missed", message.count, flush=True)
+            else:
+                await pubsub.broadcast(Topic("back", Paid), message)
 
 trio.run(main, *sys.argv[1:])
 """
@@ -103,15 +105,23 @@ async def test_first_meeting_and_changed_fields_beside_a_released_node(run_versi
         open_pubsub(node, "App") as pubsub,
         pubsub.subscribe(Topic("back", Paid)) as messages,
         pubsub.subscribe(Topic("back", renamed)) as renamed_messages,
+        run_version(release, TYPED_ECHO, name, COOKIE) as echo,
     ):
-        await pubsub.broadcast(there, {"order": 0})  # The released node has not started yet.
-        async with run_version(release, TYPED_ECHO, name, COOKIE) as echo:
-            await echo.line("ready")
-            await node.connect(name)
-            await node.wait_for_members("Elixir.Phoenix.PubSub", Atom("Elixir.App.Adapter"), 2)
+        await echo.line("ready")
+        await pubsub.broadcast(there, {"order": 0})
+        await node.connect(name)
+        await node.wait_for_members("Elixir.Phoenix.PubSub", Atom("Elixir.App.Adapter"), 2)
 
-            await pubsub.broadcast(there, {"order": 1})
-            assert await messages.receive() == await renamed_messages.receive() == {"order": 1}
-            await pubsub.broadcast(there, {"order": 2, "cents": 500})
-            assert await messages.receive() == {"order": 2, "cents": 500}
-            assert await renamed_messages.receive() == MissedMessages(1)
+        # Each node notifies the other's subscribers of its early broadcast.
+        for subscription in (messages, renamed_messages):
+            assert await subscription.receive() == MissedMessages(0)
+        await echo.line("missed 0")
+
+        await pubsub.broadcast(there, {"order": 1})
+        assert await messages.receive() == await renamed_messages.receive() == {"order": 1}
+        await pubsub.broadcast(there, {"order": 2, "cents": 500})
+        assert await messages.receive() == {"order": 2, "cents": 500}
+        assert await renamed_messages.receive() == MissedMessages(1)
+
+        await pubsub.broadcast(Topic("there", renamed), {"order": 3, "amount": 500})
+        await echo.line("missed 1")

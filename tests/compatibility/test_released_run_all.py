@@ -1,10 +1,8 @@
-"""`run_all` calls the workers of a release, which cannot tell it of other workers."""
-
-from contextlib import AsyncExitStack
+"""`run_all` finds and calls the workers of another version."""
 
 import pytest
 
-from tests.compatibility.releases import MARKS, RELEASES, TODAY
+from tests.compatibility.releases import BOTH_DIRECTIONS, MARKS
 from tests.support.beam import COOKIE, unique
 
 pytestmark = MARKS
@@ -21,9 +19,12 @@ async def double(number: int) -> int:
 """
 
 WORKER = f"""{FUNCTION}
-async def main(name, cookie):
+async def main(name, cookie, *peers):
     async with open_node(name, cookie=cookie) as node, trio.open_nursery() as nursery:
         await nursery.start(node.serve, double)
+        for peer in peers:
+            await node.connect(peer)
+            await node.run(double.options(node=peer), 1)  # The peer now knows this worker.
         print("ready", flush=True)
 
 trio.run(main, *sys.argv[1:])
@@ -31,18 +32,19 @@ trio.run(main, *sys.argv[1:])
 
 CALLER = f"""{FUNCTION}
 cookie, *workers = sys.argv[1:]
-results = blocking.Client(epmd(workers), cookie=cookie).run_all(double, 2)
+results = blocking.Client(epmd(workers[:1]), cookie=cookie).run_all(double, 2)
 print("is whole:", results == dict.fromkeys(workers, 4))
 """
 
 
-@pytest.mark.parametrize("release", RELEASES)
-async def test_first_call_of_a_script_reaches_old_and_new_workers(mapper, run_version, release):
-    async with AsyncExitStack() as stack:
-        names = [unique("worker"), unique("worker")]
-        for name, version in zip(names, (release, TODAY), strict=True):
-            worker = await stack.enter_async_context(run_version(version, WORKER, name, COOKIE))
-            await worker.line("ready", seconds=TIMEOUT_SECONDS)
-
-        async with run_version(TODAY, CALLER, COOKIE, *names) as caller:
-            assert "True" in await caller.line("is whole:", seconds=TIMEOUT_SECONDS)
+@pytest.mark.parametrize(("caller_version", "other_version"), BOTH_DIRECTIONS)
+async def test_caller_learns_of_a_worker_from_the_other_version(
+    mapper, run_version, caller_version, other_version
+):
+    known, unknown = unique("known"), unique("unknown")
+    async with run_version(other_version, WORKER, known, COOKIE) as first:
+        await first.line("ready", seconds=TIMEOUT_SECONDS)
+        async with run_version(caller_version, WORKER, unknown, COOKIE, known) as second:
+            await second.line("ready", seconds=TIMEOUT_SECONDS)
+            async with run_version(caller_version, CALLER, COOKIE, known, unknown) as caller:
+                assert "True" in await caller.line("is whole:", seconds=TIMEOUT_SECONDS)

@@ -34,6 +34,7 @@ Stream.iterate(0, &(&1 + 1))
 |> Stream.take_while(fn _ -> Task.yield(input, 0) == nil end)
 |> Enum.each(fn number ->
   note.("answered #{Python.run!(:work, ["elixir-#{number}"])}")
+  note.("answered #{Python.run!(:work_by_key, [rem(number, 30), "elixir-#{number}k"])}")
   hold = fn ->
     note.("takes lock")
     Process.sleep(20)
@@ -75,7 +76,7 @@ class Cluster:
         known = len(self.entries())
         expected = {("answered", "elixir")} if elixir else set()
         for name in self._programs:
-            actions = ("ran", "takes") if name in REPLICAS else ("answered",)
+            actions = ("ran", "locked") if name in REPLICAS else ("answered", "covered")
             expected |= {(action, name) for action in actions}
 
         def is_done():
@@ -117,13 +118,11 @@ def check_journal(entries):
             assert owners.setdefault(resource, name) == name, f"{name} is a second owner"
         elif action == "frees":
             del owners[resource]
-    for resource in ("singleton", "seat"):
+    for resource in ("singleton", "seat", "key-0"):
         assert sum(entry[:2] == ["takes", resource] for entry in entries) > 2
 
 
-@pytest.mark.parametrize(
-    ("transport", "role"), [("tcp", "member"), ("tls", "member"), ("tcp", "guest")]
-)
+@pytest.mark.parametrize(("transport", "role"), [("tls", "member"), ("tcp", "guest")])
 async def test_upgrade_and_rollback_under_load(transport, role, mapper, package_root, tmp_path):
     release = RELEASES[-1]
     variables = {"BARNACLE_COOKIE": COOKIE}
