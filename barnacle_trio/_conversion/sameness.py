@@ -53,7 +53,8 @@ def is_comparable(value: Any) -> bool:
     """Return whether ``==`` compares the value of an object, and not only its identity."""
     if value is None or isinstance(value, Enum):
         return True
-    return type(value).__eq__ is not object.__eq__ and not _is_code(value)
+    cls: Any = type(value)
+    return cls.__eq__ is not object.__eq__ and not _is_code(value)
 
 
 def parts_of(value: Any) -> Mapping[Any, Any] | None:

@@ -1,7 +1,5 @@
 """Imports the modules that ``barnacle serve`` is given, and chooses their functions."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import logging
