@@ -45,9 +45,9 @@ def run_version(package_root):
 async def open_owner(mapper, package_root):
     """A function that starts `owner_node.py` with a release, or with `TODAY`."""
 
-    async def open_(version):
+    async def open_(version, role="member"):
         name = unique(f"owner_{version}")
-        process = open_node_process(package_root(version), OWNER_PROGRAM, name, COOKIE)
+        process = open_node_process(package_root(version), OWNER_PROGRAM, name, COOKIE, role)
         return await stack.enter_async_context(process)
 
     async with AsyncExitStack() as stack:

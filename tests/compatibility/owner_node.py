@@ -1,7 +1,7 @@
 """A node that owns locks, a singleton and shards. It connects only when it is told to.
 
-Usage: ``python owner_node.py NAME COOKIE``. Each input line is a JSON list with the name of a
-`Commands` method and its arguments. Each output line is the JSON result.
+Usage: ``python owner_node.py NAME COOKIE member|hidden``. Each input line is a JSON list with the
+name of a `Commands` method and its arguments. Each output line is the JSON result.
 """
 
 import json
@@ -14,7 +14,7 @@ import trio
 import barnacle_trio
 from barnacle_trio import Atom, PeerUnreachable, RemoteError, Shards, open_node, remote
 
-NAME, COOKIE = sys.argv[1:]
+NAME, COOKIE, ROLE = sys.argv[1:]
 # Longer than any wait of a test, so a lock never becomes free just because its grant has expired.
 FAILURE_TIMEOUT = 120
 TENANTS = Shards("tenants", int)
@@ -80,7 +80,7 @@ class Commands:
         await self._node.disconnect(peer)
 
     async def peers(self):
-        return sorted(self._node.nodes.value)
+        return sorted(self._node.nodes.value | self._node.hidden_nodes.value)
 
     # -- Locks -------------------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class Commands:
 
 
 async def main():
-    options = {"member": True, "allow_cordon": True, "failure_timeout": FAILURE_TIMEOUT}
+    options = {ROLE: True, "allow_cordon": True, "failure_timeout": FAILURE_TIMEOUT}
     async with open_node(NAME, cookie=COOKIE, **options) as node, trio.open_nursery() as nursery:
         commands = Commands(node, nursery)
         print(json.dumps(barnacle_trio.__file__))

@@ -65,7 +65,8 @@ async def test_lock_excludes_the_other_version(open_owner, versions):
 
 @pytest.mark.parametrize("versions", BOTH_DIRECTIONS, ids="-".join)
 async def test_new_connection_settles_the_locks(open_owner, versions):
-    holder, peer = [await open_owner(version) for version in versions]
+    # The peer asks no hidden node, so only the holder's messages can reveal the conflict.
+    holder, peer = await open_owner(versions[0], "hidden"), await open_owner(versions[1])
     await holder.run("connect", peer.name)
     for name in ("kept", "released"):
         await holder.run("lock", name)

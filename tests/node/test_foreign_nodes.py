@@ -251,3 +251,4 @@ async def test_foreign_node_takes_no_part_in_locks():
         await node.nodes.wait_value(frozenset({name}))
         async with node.lock("x", wait=False) as held:
             assert held
+            assert node.nodes.value == {name}, "the lock waited until that peer was lost"
