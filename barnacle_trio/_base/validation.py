@@ -86,6 +86,12 @@ def parse_address(text: str) -> IPv4Address | IPv6Address | None:
         return None
 
 
+def is_local(host: str) -> bool:
+    """Return whether a host is ``localhost`` or a loopback address."""
+    address = parse_address(host)
+    return host == "localhost" or (address is not None and address.is_loopback)
+
+
 @contextmanager
 def wrap_file_errors(file: object, advice: str = "") -> Iterator[None]:
     """Convert an `OSError` into a `ConfigurationError` that names the file and the reason."""

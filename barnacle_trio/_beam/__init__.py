@@ -3,7 +3,6 @@
 Each folder builds on those below it. `_node/runtime.py` assembles their parts into a node.
 
 ==============  =========================================================================
-`owners/`       locks, global names and singletons, as in OTP's ``global``
 `processes/`    mailboxes, links, monitors, gen_servers, ``erpc`` and process groups
 `connections/`  dials, handshakes, cookies, TLS, reading, writing, and the table of peers
 `protocol/`     the wire format, and the rules of failure detection, without I/O

@@ -6,12 +6,12 @@ import trio
 
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.peers import PeerTable, Settings
-from barnacle_trio._beam.owners.cluster import ClusterServices
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.messaging import Messaging
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._core.loop.joining import Joining
 from barnacle_trio._execution.executors import Executors
+from barnacle_trio._owners.cluster import ClusterServices
 
 
 class NodeParts(Protocol):

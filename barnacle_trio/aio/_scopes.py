@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from barnacle_trio._base.user_code import is_cancelled_asyncio_task, let_cancellations_spread
-from barnacle_trio._beam.owners.asyncio_cleanup import POLL_INTERVAL
+from barnacle_trio._owners.asyncio_cleanup import POLL_INTERVAL
 from ._guest import GuestRun
 
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, PeerUnreachable, aio, epmd
-from barnacle_trio._beam.owners import locks
+from barnacle_trio._owners.locks import blocks as locks
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 from tests.support.beam import COOKIE, unique

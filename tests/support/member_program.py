@@ -8,8 +8,7 @@ import sys
 import trio
 
 from barnacle_trio import open_node
-from barnacle_trio._beam.owners.lock_owner import LockOwner
-from barnacle_trio._beam.owners.lock_protocol import GLOBAL
+from barnacle_trio._owners.names.names_lock import NamesLock
 from tests.support.beam import COOKIE
 
 
@@ -25,10 +24,9 @@ async def run_command(node, line):
             entries = node._runtime.cluster._member.names.entries()
             return [(entry.name.name, entry.pid.node.name.partition("@")[0]) for entry in entries]
         case ["hold"]:  # Take the names lock on all members.
-            owner = LockOwner(GLOBAL, node._runtime.processes, node._runtime.cluster.locks.server)
-            node._runtime.processes.add(owner)
             # A merge that has just ended may still hold the lock, so one attempt is not enough.
-            return await owner.acquire(lambda: node.members.value, "the names lock") is not None
+            lock = NamesLock(node._runtime.cluster.driver)
+            return await lock.take(node.members.value, wait=True)
 
 
 async def main(name):

@@ -242,11 +242,6 @@ def is_loopback(address: str) -> bool:
     return ipaddress.ip_address(address).is_loopback
 
 
-def is_local(host: str) -> bool:
-    """Return whether a host is ``localhost`` or a loopback address."""
-    return host == "localhost" or (is_literal(host) and is_loopback(host))
-
-
 def normalize_loopback(host: str) -> str:
     """Return the usual spelling of a host such as ``LOCALHOST.`` or ``127.1``. Keep other hosts."""
     if host.lower().removesuffix(".") == "localhost":

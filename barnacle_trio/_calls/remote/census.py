@@ -67,7 +67,7 @@ class Census:
         self._lost = BoundedDict[NodeName, frozenset[pg.Key] | None](MAX_REMEMBERED_PEERS)
         self._retired = BoundedDict[NodeName, None](MAX_REMEMBERED_PEERS)  # They serve nothing.
         host.peers.subscribe(self._on_peer_change)
-        host.cluster.quorum.exit_callbacks.add(self._on_exit)
+        host.cluster.driver.exit_callbacks.add(self._on_exit)
         host.processes.serve(SERVICE, self._on_request, handles_calls=True)
 
     def lost_workers(self, group: Atom) -> set[NodeName]:
@@ -160,7 +160,7 @@ class Census:
 
     def _forget_gone_peers(self) -> None:
         """Forget the peers that discovery has dropped. If it lists one again, that one is new."""
-        for name in [*filter(self._host.cluster.quorum.has_gone, self._lost)]:
+        for name in [*filter(self._host.cluster.driver.has_gone, self._lost)]:
             del self._lost[name]
 
 

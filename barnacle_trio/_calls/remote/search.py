@@ -93,7 +93,7 @@ class Search:
         for name in self.workers - {host.name}:
             self._start(self._ask, name, again=bool(self.doubts))
 
-        if host.cluster.quorum.listings.is_unanswered and not host.peers.non_clients.value:
+        if host.cluster.driver.listings.combined.is_unanswered and not host.peers.non_clients.value:
             self.doubts.add(host.name)
 
     def is_busy(self, workers: Collection[NodeName]) -> bool:

@@ -21,8 +21,9 @@ from barnacle_trio._base.anonymous_names import reserve_basename
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.names import NodeName, parse_name
-from barnacle_trio._base.net.sockets import is_local, is_wildcard, normalize_loopback
+from barnacle_trio._base.net.sockets import is_wildcard, normalize_loopback
 from barnacle_trio._base.platform.files import RESOLV_CONF
+from barnacle_trio._base.validation import is_local
 from barnacle_trio._beam.connections.peers import AutoConnect
 from .erl_flags import Flags, erl_flags
 from .name_variable import NAME_VARIABLE

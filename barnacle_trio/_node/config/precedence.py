@@ -15,7 +15,8 @@ import trio
 from barnacle_trio._base.environment import read_variable
 from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.names import NodeName
-from barnacle_trio._base.net.sockets import is_literal, is_local, normalize_loopback
+from barnacle_trio._base.net.sockets import is_literal, normalize_loopback
+from barnacle_trio._base.validation import is_local
 from barnacle_trio._beam.connections.cookie import read_cookie_variable
 from barnacle_trio._node.options import DYNAMIC_NAME, DynamicName
 from .erl_flags import erl_flags

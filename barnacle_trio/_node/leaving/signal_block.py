@@ -34,10 +34,10 @@ from barnacle_trio._base.user_code import (
     proxied_task,
 )
 from barnacle_trio._base.validation import check_seconds
-from barnacle_trio._beam.owners.cluster import ClusterServices
 from barnacle_trio._beam.processes.active_calls import ActiveCalls
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._core.supervision.supervised import NodeLifetime, enclosing_children
+from barnacle_trio._owners.cluster import ClusterServices
 from .signal_listeners import listen_for_signals
 
 logger = logging.getLogger("barnacle_trio.node")

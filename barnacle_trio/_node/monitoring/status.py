@@ -19,13 +19,13 @@ from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._beam.connections.network import Network
 from barnacle_trio._beam.connections.peers import ConnectionManager
-from barnacle_trio._beam.owners.quorum_keeper import QuorumKeeper
 from barnacle_trio._beam.processes.groups import Groups
 from barnacle_trio._beam.processes.router import Processes
 from barnacle_trio._calls.table.merge import describe_lost, describe_out_of_service
 from barnacle_trio._core.supervision.crashes import MAX_REPORTED_TASKS, CrashStreak, program_crashes
 from barnacle_trio._core.transport import PeerChange, PeerDown
 from barnacle_trio._execution.running import RunningCalls
+from barnacle_trio._owners.locks.driver import Driver
 from barnacle_trio._status.conditions import (
     ATTENTION_DELAY,
     CONDITION_ORDER,
@@ -91,7 +91,7 @@ class StatusCollector:
         get_members: Callable[[], frozenset[NodeName]],
         get_singletons: Callable[[], SingletonsInfo | None],
         get_singleton_crashes: Callable[[], Iterable[CrashStreak]],
-        get_quorum: Callable[[], QuorumKeeper],
+        get_quorum: Callable[[], Driver],
         get_shards: Callable[[], Iterable[ShardsSnapshot]],
     ) -> None:
         self._identity = manager.identity

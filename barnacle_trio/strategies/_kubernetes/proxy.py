@@ -10,8 +10,7 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from barnacle_trio._base.errors import DiscoveryError
-from barnacle_trio._base.net.sockets import is_local
-from barnacle_trio._base.validation import parse_address
+from barnacle_trio._base.validation import is_local, parse_address
 
 _HOST = re.compile(r"[\w.:%-]+", re.ASCII)
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}

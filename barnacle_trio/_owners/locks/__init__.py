@@ -1,0 +1,10 @@
+"""Connects the machine of `rules/` to a node, and offers its locks to the rest of the package.
+
+==================  ===============================================================================
+the machine's I/O   `driver.py` feeds it, and carries out its effects. `batches.py` sends requests
+                    to Python peers, and `server.py` receives those of all peers
+holding locks       `lock_set.py` holds any number, and `single_lock.py` one that a task waits for;
+                    `blocks.py` implements `Node.lock` with that
+finding peers       `peer_search.py` finds out whether lost peers have exited
+==================  ===============================================================================
+"""

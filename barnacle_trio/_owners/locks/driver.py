@@ -1,0 +1,348 @@
+"""Connects a node to its `Machine`: events and the time go in, and effects come out."""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, cast
+
+import trio
+
+from barnacle_trio._base.anonymous_names import is_client_name
+from barnacle_trio._base.errors import HandshakeRefused, RemoteProtocolError
+from barnacle_trio._base.logs import RateLimitedLogger
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._beam.connections.connection import Connection
+from barnacle_trio._beam.connections.dial import Dialler, InvalidHostError, proves_exit
+from barnacle_trio._beam.connections.peers import ConnectionManager
+from barnacle_trio._beam.processes.router import Processes
+from barnacle_trio._beam.protocol.frames import Flag
+from barnacle_trio._core.loop.joining import Joining
+from barnacle_trio._core.loop.listings import Listing, Listings
+from barnacle_trio._core.transport import PeerChange, PeerDown, PeerDownReason
+from barnacle_trio._owners.rules import effects, limits
+from barnacle_trio._owners.rules.claim import Claim, Kind
+from barnacle_trio._owners.rules.inputs import (
+    Answer,
+    DialOutcome,
+    Ending,
+    Local,
+    Peer,
+    Runs,
+    Situation,
+)
+from barnacle_trio._owners.rules.machine import Machine
+from barnacle_trio._owners.rules.stop import Stop
+from .batches import LockBatches
+from .peer_search import FIRST_DELAYS, PeerSearch
+
+if TYPE_CHECKING:
+    from .lock_set import Lock
+
+logger = logging.getLogger("barnacle_trio.messages")
+
+_ENDINGS: dict[PeerDownReason, Ending] = {
+    "left": Ending.EXITED,
+    "replaced": Ending.EXITED,
+    "lost": Ending.CLOSED,
+    "silent": Ending.SILENT,
+    "closed_by_us": Ending.DISCONNECTED,
+}
+
+
+class Driver:
+    """Runs the machine of one node. Feed it events in a ``with driver as machine:`` block.
+
+    The effects happen when the block ends. They may cause further events, whose effects then queue
+    behind them, so that a peer gets a request and its release in this order.
+    """
+
+    def __init__(
+        self,
+        manager: ConnectionManager,
+        dialler: Dialler,
+        processes: Processes,
+        joining: Joining,
+        record_event: Callable[..., None],
+        is_findable: Callable[[], bool],
+    ) -> None:
+        self.processes = processes
+        self.log = RateLimitedLogger(logger)
+        self.machine = Machine(_describe_node(manager), random.random)
+        self.listings = Listings(self._on_listing)
+        # These are called when `Machine.standing` has changed, or a lost peer has gone.
+        self.change_callbacks: set[Callable[[], None]] = set()
+        # These are called with the name of a peer that has exited, or of a client that has closed
+        # its connection.
+        self.exit_callbacks: set[Callable[[NodeName], None]] = set()
+
+        self._manager = manager
+        self._dialler = dialler
+        self._phase = manager.phase
+        self._joining = joining
+        self._record_event = record_event
+        self._is_findable = is_findable
+        self._batches = LockBatches(processes, self.log, self.report_answers)
+        self._search = PeerSearch(dialler, manager.nursery, self._should_connect)
+        self._connections: dict[NodeName, Connection] = {}
+        self._effects: deque[effects.Effect] = deque()
+        self._is_performing = False
+        self._timer = trio.CancelScope()
+        self._needs = 0
+        self._has_logged_stop = False
+        self._waiters = trio.lowlevel.ParkingLot()
+
+        manager.peers.subscribe(self._on_peer_change)
+        dialler.on_failure = self._on_failed_dial
+        manager.nursery.start_soon(self._keep_time, name="apply the time limits of locks")
+
+    # -- Steps -------------------------------------------------------------------------------------
+
+    @trio.lowlevel.enable_ki_protection
+    def __enter__(self) -> Machine:
+        situation = Situation(
+            self._joining.is_active,
+            self._joining.has_ended,
+            self._phase.is_draining,
+            self._is_findable(),
+            frozenset(filter(self._dialler.is_accepted, self.machine.quorum.awaited)),
+        )
+        self.machine.begin(trio.current_time(), situation)
+        return self.machine
+
+    @trio.lowlevel.enable_ki_protection
+    def __exit__(self, *_exc_info: object) -> None:
+        self._effects += self.machine.finish()
+        # A timer that fires early does no harm, and moving it for each lock would be slow.
+        if (deadline := self.machine.next_deadline) < self._timer.deadline:
+            self._timer.deadline = deadline
+        if self._is_performing:
+            return
+
+        self._is_performing = True
+        try:
+            while self._effects:
+                self._perform(self._effects.popleft())
+                if not self._effects:
+                    self._batches.flush_soon()
+        finally:
+            self._is_performing = False
+
+    def step(self) -> None:
+        """Make a step without an event, to apply the time and the `Situation`."""
+        with self:
+            pass
+
+    @trio.lowlevel.enable_ki_protection  # Ctrl-C must not end the node before its goodbye.
+    async def _keep_time(self) -> None:
+        while True:
+            with trio.CancelScope(deadline=self.machine.next_deadline) as self._timer:
+                await trio.sleep_forever()
+            self.step()
+
+    def _perform(self, effect: effects.Effect) -> None:
+        match effect:
+            case effects.Send():
+                # Peers check the owner process of the names lock, which a batch does not name.
+                if effect.claim.kind is Kind.NAMES or not self._batches.add(effect):
+                    _lock(effect.claim).holder.send_as_otp(_lock(effect.claim), effect)
+            case effects.Taken():
+                _lock(effect.claim).holder.report_taken(_lock(effect.claim))
+            case effects.Refused(claim, lacks_peer):
+                _lock(claim).holder.report_refused(_lock(claim), lacks_peer=lacks_peer)
+            case effects.Lost(claim, reason):
+                _lock(claim).holder.report_lost(_lock(claim), reason)
+            case effects.SendListed(peer):
+                self._batches.add_listed(peer)
+            case effects.Unanswered(peers, kind):
+                self.log.warning(
+                    "%s did not reply within %g s to a request for %s",
+                    ", ".join(sorted(peers)),
+                    limits.REPLY_TIMEOUT,
+                    "the lock on global names" if kind is Kind.NAMES else "a lock",
+                )
+            case effects.Full():
+                self.log.warning(
+                    "this node holds %d locks, so further locks wait until some are released",
+                    limits.MAX_HELD_LOCKS,
+                )
+            case effects.Exited(peer):
+                self._search.stop(peer)
+                for on_exit in tuple(self.exit_callbacks):
+                    on_exit(peer)
+            case effects.Changed():
+                self._log_stop()
+                self._waiters.unpark_all()
+                for on_change in tuple(self.change_callbacks):
+                    on_change()
+
+    def _log_stop(self) -> None:
+        if self._has_logged_stop and not self.is_stopped:
+            self._has_logged_stop = False
+            self._record_event("continued", logging.INFO, "locks and singletons can run here again")
+        elif not self._has_logged_stop and self.is_needed and (stop := self.stop):
+            self._has_logged_stop = True
+            text = f"locks and singletons are stopped here, because {stop.reason}: {stop.remedy}"
+            self._record_event("stopped", logging.WARNING, text)
+
+    # -- Queries -----------------------------------------------------------------------------------
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.machine.standing.cause is not None
+
+    @property
+    def stop(self) -> Stop | None:
+        return self.machine.stop
+
+    @property
+    def is_needed(self) -> bool:
+        return self.machine.is_needed(trio.current_time())
+
+    @property
+    def awaits_peers(self) -> bool:
+        return self.machine.standing.awaits_peers
+
+    def has_gone(self, name: NodeName) -> bool:
+        """Return whether a former peer is known to have exited, or was dropped by discovery."""
+        return name not in self._manager.peers and name not in self.machine.quorum.lost
+
+    async def wait_for_peers(self) -> None:
+        """Wait while `awaits_peers` is true. Otherwise, this is not a checkpoint."""
+        while self.awaits_peers:
+            await self._waiters.park()
+
+    # -- Events ------------------------------------------------------------------------------------
+
+    @contextmanager
+    def needed(self) -> Iterator[None]:
+        """Enclose code that owns something or wants to. A stop is then logged, and repaired."""
+        self._needs += 1
+        self.machine.is_wanted = True
+        try:
+            if self._needs == 1 and not self.machine.standing.may_take:
+                self.check()
+            yield
+        finally:
+            self._needs -= 1
+            self.machine.is_wanted = self._needs > 0
+
+    def record_freeze(self, seconds: float) -> None:
+        with self as machine:
+            machine.was_frozen(seconds)
+
+    def report_answers(self, peer: NodeName, answers: list[tuple[effects.Send, Answer]]) -> None:
+        with self as machine:
+            for request, answer in answers:
+                machine.answered(peer, request.claim.key, request.attempt, answer)
+
+    def _on_listing(self, listing: Listing) -> None:
+        with self as machine:
+            machine.discovered(listing)
+
+    def _on_peer_change(self, change: PeerChange) -> None:
+        name = change.node
+        self._search.stop(name)
+        if isinstance(change, PeerDown):
+            if (connection := self._connections.pop(name, None)) is not None:
+                self._on_disconnect(name, self._ending_of(connection, change))
+        elif (connection := self._manager.peers.get(name)) is not None:
+            self._connections[name] = connection
+            peer = describe_peer(connection)
+            self._batches.peer_up(connection, is_voter=peer.votes_for(self.machine.local))
+            with self as machine:
+                machine.connected(peer)
+
+    def _ending_of(self, connection: Connection, change: PeerDown) -> Ending:
+        if self._phase.is_disconnecting:
+            return Ending.LEAVING
+        return Ending.EXITED if connection.peer_said_goodbye else _ENDINGS[change.reason]
+
+    def _on_disconnect(self, name: NodeName, ending: Ending) -> None:
+        self._batches.peer_gone(name)
+        with self as machine:
+            was_paused = self._manager.was_paused(trio.current_time())
+            machine.disconnected(name, ending, was_paused=was_paused)
+        if ending is Ending.CLOSED and not self.has_gone(name) and not self._phase.is_closed:
+            self._search.start(name, FIRST_DELAYS)
+
+    def _on_failed_dial(self, name: NodeName, error: Exception) -> None:
+        with self as machine:
+            machine.dial_failed(name, _outcome_of(error))
+
+    # -- Dials -------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Look for the peers that hold up an owner, here or elsewhere. Call it regularly."""
+        self.step()
+        self._log_stop()
+        quorum = self.machine.quorum
+        for name in [*self.machine.grants.kept, *(quorum.missing if self._lacks_peers() else ())]:
+            is_being_dialled = self._joining.is_active and quorum.is_only_listed(name)
+            if not (is_being_dialled or self.has_gone(name) or name in self._manager.peers):
+                self._look_for(name)
+
+    def meet(self, name: NodeName) -> None:
+        """Dial a peer's peer in the background, unless this node knows it."""
+        if self._may_dial and name != self.machine.local.name and self.has_gone(name):
+            self._look_for(name)
+
+    def _look_for(self, name: NodeName) -> None:
+        if not self._phase.is_closed:
+            self._search.start(name)
+
+    @property
+    def _may_dial(self) -> bool:
+        return self._manager.settings.auto_connect == "always" and not self._phase.is_draining
+
+    def _lacks_peers(self) -> bool:
+        return not self.machine.standing.may_take and self.is_needed
+
+    def _should_connect(self, name: NodeName) -> bool:
+        """Return whether to connect to a lost peer, which a program without locks would notice."""
+        is_wanted = self.machine.quorum.may_redial(name) and self._lacks_peers()
+        return self._may_dial and (is_wanted or self.has_gone(name))
+
+
+def _lock(claim: Claim) -> Lock:
+    return cast("Lock", claim)  # Only a `LockSet` gives the machine claims.
+
+
+def _describe_node(manager: ConnectionManager) -> Local:
+    settings = manager.settings
+    failure_timeout = settings.timeouts.failure_timeout
+    if math.isinf(failure_timeout):
+        failure_timeout = settings.timeouts.net_ticktime
+    return Local(
+        manager.identity.name,
+        failure_timeout,
+        is_hidden=settings.hidden,
+        listens=settings.listens,
+        allow_minority=settings.allow_minority,
+    )
+
+
+def describe_peer(connection: Connection) -> Peer:
+    peer, capabilities = connection.peer, connection.capabilities
+    runs = Runs.BEAM if capabilities.is_beam else Runs.PYTHON
+    return Peer(
+        peer.name,
+        peer.creation,
+        Runs.OTHER if capabilities.is_foreign else runs,
+        is_hidden=not peer.flags & Flag.PUBLISHED,
+        is_client=is_client_name(peer.name),
+    )
+
+
+def _outcome_of(error: Exception) -> DialOutcome:
+    if proves_exit(error):
+        return DialOutcome.EXITED
+    if isinstance(error, HandshakeRefused) and error.location is not None:
+        return DialOutcome.REJECTED  # Without a location, this node has refused to dial.
+    if isinstance(error, HandshakeRefused | RemoteProtocolError | InvalidHostError):
+        return DialOutcome.STRANGER
+    return DialOutcome.UNREACHABLE
