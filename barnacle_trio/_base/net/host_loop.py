@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 host_loop: trio.lowlevel.RunVar[asyncio.AbstractEventLoop | None] = trio.lowlevel.RunVar(
     "host_loop", default=None
 )
+# A function for the callbacks of that loop. It runs Trio's tasks ahead of those of asyncio.
+run_ahead: trio.lowlevel.RunVar[Callable[[], None]] = trio.lowlevel.RunVar("run_ahead")
 
 
 async def read_via_host_loop(

@@ -46,7 +46,7 @@ from .connection import Connection, Receiver
 from .cookie import Cookies
 from .drops import DropNotices
 from .handshake import HandshakeResult, Identity
-from .network import has_peer_closed
+from .network import has_peer_closed, seconds_since_packet
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -301,8 +301,9 @@ class ConnectionManager:
         # Maps each peer that is known to answer probes to its creation.
         self._responsive_peers: BoundedDict[NodeName, int] = BoundedDict(MAX_REMEMBERED_PEERS)
         self._newly_accepted: list[Connection] = []  # since the last periodic check
-        self._check_due_at = math.inf
+        self.check_due_at = math.inf
         self._last_check_lag = 0.0
+        self._last_late_check_at = -math.inf
         self.has_crashed = False  # If so, the goodbye makes peers report this node as lost.
 
     def add_connection(
@@ -459,8 +460,8 @@ class ConnectionManager:
         interval = self._default_timeouts.interval
         last_check_at = trio.current_time()
         while True:
-            self._check_due_at = round(trio.current_time() / interval + 1) * interval
-            await _sleep_on_shared_timer(self._check_due_at)
+            self.check_due_at = round(trio.current_time() / interval + 1) * interval
+            await _sleep_on_shared_timer(self.check_due_at)
 
             now = trio.current_time()
             self._clock.advance(now - last_check_at)
@@ -468,12 +469,38 @@ class ConnectionManager:
 
             self._check_connections(now)
             self._probe_newly_accepted()
-            self._last_check_lag = now - self._check_due_at
+            self._last_check_lag = now - self.check_due_at
+            if self._last_check_lag > interval:
+                self._last_late_check_at = now
             self._after_check(now, self._last_check_lag)
 
     def was_paused(self, now: float) -> bool:
         """Return whether this process or its event loop has just been paused."""
-        return max(self._last_check_lag, now - self._check_due_at) >= PAUSE_THRESHOLD
+        return max(self._last_check_lag, now - self.check_due_at) >= PAUSE_THRESHOLD
+
+    def unread_for(self, now: float) -> float:
+        """Return for how many seconds an event that is read now may have waited in its socket."""
+        lag = max(0.0, now - self.check_due_at)
+        return self._default_timeouts.interval + self._last_check_lag + lag
+
+    def drop_unreachable_peers(self, seconds_since_thaw: float) -> None:
+        """Disconnect the peers whose hosts have sent nothing for too long, counting pauses too.
+
+        The failure detector leaves pauses out, and takes the data that has waited in a socket for
+        new. Only the kernel knows when that data has arrived.
+        """
+        now = trio.current_time()
+        since_pause = 0.0 if self.was_paused(now) else now - self._last_late_check_at
+        for connection in self.peers.remote():
+            limit = connection.detector.contact_limit
+            if since_pause < limit <= seconds_since_thaw:
+                seconds = seconds_since_packet(connection.stream)
+                if seconds is not None and seconds >= limit:
+                    self._drop_silent(connection, seconds)
+
+    def _drop_silent(self, connection: Connection, seconds: float) -> None:
+        logger.warning("[%s] has been silent for %.1f s", connection.peer.name, seconds)
+        connection.close("silent")
 
     def has_unnoticed_loss(self, name: NodeName) -> bool:
         """Return whether a peer has disconnected, but is still in the table."""
@@ -483,7 +510,7 @@ class ConnectionManager:
     def _check_connections(self, now: float) -> None:
         min_interval = len(self.peers) / MAX_PROBES_PER_SECOND
         for connection in self.peers.remote():
-            connection.health.record_own_delay(now, self._check_due_at)
+            connection.health.record_own_delay(now, self.check_due_at)
             due = connection.check()
             if due is not Due.NOTHING:
                 self._handle_due(connection, due)
@@ -509,8 +536,7 @@ class ConnectionManager:
     def _handle_due(self, connection: Connection, due: Due) -> None:
         name = connection.peer.name
         if Due.SILENT in due:
-            logger.warning("[%s] has been silent for %.1f s", name, connection.detector.silence)
-            connection.close("silent")
+            self._drop_silent(connection, connection.detector.silence)
         elif Due.STALLED in due:
             logger.warning("[%s] stalled in the middle of a frame", name)
             connection.close("lost")
@@ -571,7 +597,7 @@ class ConnectionManager:
 
     def _handle_probe_reply(self, connection: Connection) -> None:
         now = trio.current_time()
-        connection.health.record_own_delay(now, self._check_due_at)
+        connection.health.record_own_delay(now, self.check_due_at)
         connection.has_probed_messages = False
         connection.confirmed_bytes = connection.probed_bytes
         round_trip_time = connection.health.record_probe_reply(now)

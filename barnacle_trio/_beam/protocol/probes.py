@@ -133,6 +133,11 @@ class FailureDetector:
         timeout = self._timeouts.failure_timeout
         return timeout if math.isfinite(timeout) else self._timeouts.net_ticktime
 
+    @property
+    def contact_limit(self) -> float:
+        """The seconds without any packet that neither an idle link nor a short freeze explains."""
+        return self.outage_limit + self._timeouts.tick_after + 2 * self._timeouts.interval
+
     def record_read(self, size: int) -> None:
         self._last_heard_at = self._clock.running_time
         self._window_bytes += size

@@ -9,5 +9,6 @@ a stop, and shards    `ownership.py` collects their status and their metrics
 the function table    `function_survey.py` collects it from the peers
 unserved functions    `workers.py` finds them, and the cordoned nodes
 a blocked event loop  `watchdog.py` keeps the peers connected, and logs the blocking code
+an owner's pause      `pauses.py` cancels it if its peers may have taken over meanwhile
 ====================  ====================================================================
 """

@@ -131,6 +131,7 @@ class LoopMonitor:
 
         The last gap would not do, because the thread of a resumed process ticks immediately.
         """
+        self._record_alive(RealClock.now())
         gap, self._longest_gap = self._longest_gap, 0.0
         return gap
 

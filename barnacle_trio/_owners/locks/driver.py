@@ -79,6 +79,7 @@ class Driver:
         # These are called with the name of a peer that has exited, or of a client that has closed
         # its connection.
         self.exit_callbacks: set[Callable[[NodeName], None]] = set()
+        self.on_needed: Callable[[], None] = lambda: None  # Each block of `needed` calls it.
 
         self._manager = manager
         self._dialler = dialler
@@ -223,6 +224,7 @@ class Driver:
         """Enclose code that owns something or wants to. A stop is then logged, and repaired."""
         self._needs += 1
         self.machine.is_wanted = True
+        self.on_needed()
         try:
             if self._needs == 1 and not self.machine.standing.may_take:
                 self.check()
@@ -260,7 +262,21 @@ class Driver:
     def _ending_of(self, connection: Connection, change: PeerDown) -> Ending:
         if self._phase.is_disconnecting:
             return Ending.LEAVING
-        return Ending.EXITED if connection.peer_said_goodbye else _ENDINGS[change.reason]
+        if connection.peer_said_goodbye:
+            return Ending.EXITED
+        if change.reason == "lost" and self._is_too_late_to_return(connection):
+            return Ending.SILENT
+        return _ENDINGS[change.reason]
+
+    def _is_too_late_to_return(self, connection: Connection) -> bool:
+        """Return whether a pause has used up the time that a closed connection has (rule 3).
+
+        It may have closed as the pause began, and the peer frees its grants a timeout after that.
+        """
+        now, timeout = trio.current_time(), self.machine.local.failure_timeout
+        needed = max(limits.RETURN_TIMEOUT + timeout / 10, connection.silence_s)  # with a cleanup
+        is_late = self._manager.unread_for(now) + needed >= timeout
+        return is_late and self._manager.was_paused(now) and self.machine.is_wanted
 
     def _on_disconnect(self, name: NodeName, ending: Ending) -> None:
         self._batches.peer_gone(name)

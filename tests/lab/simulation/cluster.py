@@ -16,8 +16,9 @@ from barnacle_trio._beam.protocol.frames import TICK
 from barnacle_trio._core.loop import dials
 from barnacle_trio._node import setup
 from barnacle_trio._node.monitoring import watchdog
+from barnacle_trio._node.monitoring.pauses import PauseGuard
 from tests.lab.simulation.discovery import DISCOVERIES
-from tests.lab.simulation.network import Network
+from tests.lab.simulation.network import Network, Socket
 from tests.lab.simulation.pauses import open_pauses
 from tests.support.witness import Witness
 
@@ -131,6 +132,8 @@ class Process:
             self.pause = None
             if self.is_alive:
                 self.cluster.pauses.resume(self._root_task)
+                if self.node is not None and not self.node._runtime.phase.is_closed:
+                    self._root_task.context.copy().run(self.node._runtime.pauses.after_io_wait, 0)
 
 
 class Simulation:
@@ -199,6 +202,9 @@ def _as_separate_processes():
     with ExitStack() as stack:
         for replacement in (
             patch.object(peers, "_sleep_on_shared_timer", trio.sleep_until),
+            patch.object(peers, "seconds_since_packet", Socket.seconds_since_packet),
+            # An instrument would also run during a pause, so `_pause_for` calls it instead.
+            patch.object(PauseGuard, "_hook", lambda _self: None),
             patch.object(dials, "_throttle", never_set),
             patch.object(setup, "watch_loop", nullcontext),
             patch.object(writer.Writer, "tick_from_thread", tick_from_thread),

@@ -32,6 +32,7 @@ class Socket(trio.abc.Stream):
         self._awaits_retransmission = False
         self._received = deque()  # Each chunk with the time of its arrival.
         self._last_arrival = 0.0
+        self._last_packet_at = trio.current_time()
         self._changed = trio.lowlevel.ParkingLot()
 
     async def send_all(self, data):
@@ -60,6 +61,8 @@ class Socket(trio.abc.Stream):
                 self.other._deliver(self._unsent)
                 self._unsent = []
 
+        if is_acknowledged:
+            self._last_packet_at = trio.current_time()
         self._awaits_retransmission = not is_acknowledged
         if not is_acknowledged and timeout < MAX_RETRANSMISSION_TIMEOUT:
             network.call_later(timeout, self._transmit, 2 * timeout)
@@ -68,7 +71,14 @@ class Socket(trio.abc.Stream):
         arrival = trio.current_time() + self.network.choose_latency()
         self._last_arrival = max(self._last_arrival, arrival)
         self._received.extend((self._last_arrival, chunk) for chunk in chunks)
+        self._last_packet_at = trio.current_time()
         self._changed.unpark_all()
+
+    def seconds_since_packet(self):
+        """What Linux's ``TCP_INFO`` tells the function of this name in the library."""
+        if self._was_reset or any(chunk == END_OF_DATA for _, chunk in self._received):
+            return None
+        return trio.current_time() - self._last_packet_at
 
     async def receive_some(self, max_bytes=None):
         if self._has_arrival():
