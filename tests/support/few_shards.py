@@ -1,4 +1,4 @@
-"""Makes tests of shards cheap. A node takes 1,024 locks otherwise, in about a second of CPU."""
+"""Makes tests of shards cheap. A node takes 1,024 locks for each `Shards` otherwise."""
 
 from contextlib import contextmanager
 from unittest.mock import patch

@@ -12,7 +12,7 @@ import trio
 from barnacle_trio import Atom, OpenKeys, RemoteError, remote
 from barnacle_trio._calls.shards import blocks
 from barnacle_trio._calls.shards.keys import describe_key
-from tests.calls.shards.owners import TENANTS, A, Journal, cheap_shards, open_mesh, snapshot
+from tests.calls.shards.owners import TENANTS, A, B, Journal, cheap_shards, open_mesh, snapshot
 from tests.calls.shards.test_open_keys import work
 from tests.status.test_ownership import text_of
 
@@ -27,7 +27,7 @@ def count_tasks(task=None):
     return 1 + sum(count_tasks(child) for nursery in nurseries for child in nursery.child_tasks)
 
 
-async def test_open_key_has_one_task(autojump_clock):
+async def test_open_key_has_one_task_and_its_shard_another(autojump_clock):
     listed = []
 
     async def list_keys():
@@ -39,7 +39,7 @@ async def test_open_key_has_one_task(autojump_clock):
         before = count_tasks()
         listed += map(str, range(100))
         await trio.sleep(6)
-        assert count_tasks() - before == pytest.approx(100, abs=5)
+        assert count_tasks() - before == pytest.approx(100 + snapshot(a).owned, abs=5)
 
 
 async def test_blocks_do_not_share_the_decimal_context(autojump_clock):
@@ -70,7 +70,7 @@ async def test_block_that_leaks_a_nursery_harms_no_other_key(autojump_clock, end
         async with journal.block(key):
             yield
 
-    async with open_mesh(A) as (nursery, a):
+    async with open_mesh(A, B) as (nursery, a, _peer):
         await nursery.start(a.serve, TENANTS.implement(open_key, keys=[neighbour]), work)
         task_counts = set()
         for _ in range(3):
