@@ -31,6 +31,20 @@ def calling_task() -> object:
     return caller if proxy is task else task
 
 
+def tasks_waiting_for(task: Any) -> set[object]:
+    """Return a result of `calling_task`, and the tasks that cannot end before it has."""
+    if isinstance(task, trio.lowlevel.Task):
+        nursery = task.parent_nursery
+        return {task} if nursery is None else {task, *tasks_waiting_for(nursery.parent_task)}
+
+    import asyncio
+
+    graphs = [graph] if (graph := asyncio.capture_call_graph(task, limit=0)) else []
+    for graph in graphs:  # The list grows until it has the whole tree.
+        graphs += graph.awaited_by
+    return {graph.future for graph in graphs}
+
+
 def is_cancelled_asyncio_task(task: Any) -> bool:
     """Return whether a result of `calling_task` is an asyncio task that was cancelled."""
     return not isinstance(task, trio.lowlevel.Task) and task.cancelling() > 0

@@ -1,18 +1,30 @@
 """Stops the lock blocks and singleton jobs of a node before it leaves the cluster."""
 
+import logging
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NoReturn
+from contextvars import ContextVar
+from itertools import islice
+from typing import Any, NoReturn
 
 import trio
 
+from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.task_context import is_serving_peer
-from barnacle_trio._base.user_code import calling_task, is_cancelled_asyncio_task
+from barnacle_trio._base.user_code import calling_task, is_cancelled_asyncio_task, tasks_waiting_for
 from .asyncio_cleanup import cancel_once
 
+logger = logging.getLogger("barnacle_trio.node")
+
 NODE_CLOSED = "this node was closed"
+# Seconds after which `ExclusiveWork.outlast` logs what it waits for, and how many it names.
+LOG_WAIT_AFTER = 1.0
+MAX_LOGGED_NAMES = 10
+
+# This links a singleton's job on asyncio to the task that runs it, which nothing else does.
+_last_scope: ContextVar[trio.CancelScope | None] = ContextVar("last tracked scope", default=None)
 
 
 class ExclusiveWork:
@@ -27,22 +39,26 @@ class ExclusiveWork:
         self.was_used = False
         self._phase = phase
         self._task_by_scope: dict[trio.CancelScope, object] = {}
+        self._labels: dict[trio.CancelScope, tuple[str, Any]] = {}
+        self._leaving_tasks: Counter[object] = Counter()  # see `leaving`
         self._scope_counts: Counter[object] = Counter()  # for each task that has a scope
         self._work_finished = trio.Event()
 
     @contextmanager
-    def track(self, scope: trio.CancelScope) -> Iterator[None]:
-        """Cancel ``scope`` if the node leaves while the block is running."""
+    def track(self, scope: trio.CancelScope, kind: str, name: Any) -> Iterator[None]:
+        """Cancel ``scope`` if the node leaves during the block. The rest is for the log."""
         self.was_used = True
         task = calling_task()
         self._task_by_scope[scope] = task
+        self._labels[scope] = kind, name
         self._scope_counts[task] += 1
+        _last_scope.set(scope)
         if self.stopped:
             scope.cancel(NODE_CLOSED)
         try:
             yield
         finally:
-            del self._task_by_scope[scope]
+            del self._task_by_scope[scope], self._labels[scope]
             self._scope_counts[task] -= 1
             if not self._scope_counts[task]:
                 del self._scope_counts[task]
@@ -57,12 +73,26 @@ class ExclusiveWork:
         return task in self._scope_counts
 
     def encloses(self, task: object) -> bool:
-        """Return whether a task, or one of its ancestors in Trio, is in a tracked scope."""
-        while not self.is_run_by(task):
-            if not isinstance(task, trio.lowlevel.Task) or task.parent_nursery is None:
-                return False
-            task = task.parent_nursery.parent_task
-        return True
+        """Return whether a task, or one that waits for it, is in a tracked scope."""
+        return any(map(self.is_run_by, tasks_waiting_for(task)))
+
+    def _enclosing_tasks(self) -> set[object]:
+        """Return the tasks whose tracked scopes cannot end before the calling task continues."""
+        tasks = tasks_waiting_for(calling_task())
+        if (scope := _last_scope.get()) in self._task_by_scope:
+            tasks |= tasks_waiting_for(self._task_by_scope[scope])
+        return tasks & self._scope_counts.keys()
+
+    @contextmanager
+    def leaving(self) -> Iterator[None]:
+        """Enclose a wait for the node to leave. `outlast` then ignores the locks around it."""
+        tasks = Counter(self._enclosing_tasks())
+        self._leaving_tasks += tasks
+        self._work_finished.set()
+        try:
+            yield
+        finally:
+            self._leaving_tasks -= tasks
 
     async def _wait_for_progress(self) -> None:
         if self._work_finished.is_set():
@@ -94,6 +124,29 @@ class ExclusiveWork:
         while any(task is not trio.lowlevel.current_task() for task in self._scope_counts):
             await self._wait_for_progress()
 
+    async def outlast(self) -> None:
+        """Cancel all code under locks, and wait until it has ended, however long that takes.
+
+        Peers take a goodbye or a closed port for the end of that code (rule 10).
+        """
+        self.cancel()
+        with trio.move_on_after(LOG_WAIT_AFTER):  # noqa: ASYNC912 - usually nothing runs
+            while self._awaited_labels():
+                await self._wait_for_progress()
+        if labels := self._awaited_labels():
+            logger.warning(
+                "this node cannot leave before the cancelled code under %s has ended, because "
+                "another node would take over beside it. A thread cannot be cancelled: give its "
+                "work a timeout, or kill this process",
+                ", ".join(f"the {kind} {safe_repr(name)}" for kind, name in labels),
+            )
+        while self._awaited_labels():
+            await self._wait_for_progress()
+
+    def _awaited_labels(self) -> list[tuple[str, Any]]:
+        scopes = (s for s, task in self._task_by_scope.items() if task not in self._leaving_tasks)
+        return [self._labels[scope] for scope in islice(scopes, MAX_LOGGED_NAMES)]
+
     async def raise_closed(self, message: str) -> NoReturn:
         """Wait until this node has left the cluster, then raise `trio.ClosedResourceError`.
 
@@ -101,7 +154,7 @@ class ExclusiveWork:
         is skipped if `drain` itself waits for this task, because the task is handling a call from
         a peer or is cleaning up under a lock.
         """
-        drain_waits_for_us = is_serving_peer.get() or self.is_run_by(calling_task())
+        drain_waits_for_us = is_serving_peer.get() or self._enclosing_tasks()
         if not drain_waits_for_us:
             await self._phase.wait_closed()
         raise trio.ClosedResourceError(message)

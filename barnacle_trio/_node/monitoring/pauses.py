@@ -81,7 +81,7 @@ class PauseGuard(trio.abc.Instrument):
         self._host_timer = loop.call_later(PAUSE_THRESHOLD, self._on_host_timer, loop, loop.time())
 
     def _on_host_timer(self, loop: AbstractEventLoop, set_at: float) -> None:
-        """asyncio runs all timers that are due, and only then the tasks that those have woken."""
+        """Run before any task, since asyncio calls all due timers before the tasks they wake."""
         self._set_host_timer(loop)
         if loop.time() - set_at >= 2 * PAUSE_THRESHOLD:
             self.after_io_wait(0)

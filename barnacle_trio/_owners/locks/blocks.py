@@ -102,7 +102,11 @@ class Locks:
         if wait or queue.value:
             scope = trio.CancelScope()
             async with queue:
-                with self._enter(resource) as lock, self._enter_block(key, lock, scope), scope:
+                with (
+                    self._enter(resource) as lock,
+                    self._enter_block(key, name, lock, scope),
+                    scope,
+                ):
                     streak_start = await self._yield_to_peers(key, wait=wait)
                     if await self._acquire(lock, wait=wait):
                         try:
@@ -154,7 +158,9 @@ class Locks:
             lock.stop()
 
     @contextmanager
-    def _enter_block(self, key: Key, lock: SingleLock, scope: trio.CancelScope) -> Iterator[None]:
+    def _enter_block(
+        self, key: Key, name: Any, lock: SingleLock, scope: trio.CancelScope
+    ) -> Iterator[None]:
         """Cancel ``scope`` if the lock is lost, or if the node leaves."""
         lock.cancel = partial(self._cancel_block, scope)
         lock.on_exit = partial(scope.cancel, "the process that owns the lock has ended")
@@ -162,7 +168,7 @@ class Locks:
         task_locks.add(scope)
         self._scopes[key] = scope
         try:
-            with self._work.track(scope):
+            with self._work.track(scope, "lock", name):
                 yield
         finally:
             del self._scopes[key]

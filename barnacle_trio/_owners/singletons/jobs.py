@@ -134,7 +134,7 @@ class SingletonJobs:
         try:
             with (
                 candidate.running(),
-                self._work.track(job_scope),
+                self._work.track(job_scope, "singleton", name),
                 job_scope,
                 log_cleanup_errors(label),
             ):
