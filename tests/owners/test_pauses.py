@@ -162,7 +162,8 @@ async def under_lock(node, _tasks, work):
 
 
 async def as_singleton(node, tasks, work):
-    tasks.start_soon(node.run_singleton, "job", work)
+    is_on_trio = trio.lowlevel.in_trio_task()
+    tasks.start_soon(node.run_singleton, "job", work if is_on_trio else aio.in_asyncio(work))
 
 
 async def under_shard(node, tasks, work):

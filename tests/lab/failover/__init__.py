@@ -22,7 +22,10 @@ from tests.support.cluster_history import both_ways
 from tests.support.process import ROOT, until
 
 SETUPS = {
+    # The owner has the second host. With the first name, it would continue alone in a split.
+    "2": Setup("ba"),
     "3": Setup("abc"),
+    "3-gossip": Setup("abc", discovery="gossip"),
     "5-asyncio": Setup("abcde", library="asyncio"),
     "3-tls": Setup("abc", tls=True),
     "3-elixir-asyncio": Setup("ab", "x", library="asyncio"),
@@ -39,9 +42,9 @@ AFTERMATH = 10
 
 
 def _sides(replicas):
-    """Return the largest minority that contains the owner, and the other hosts."""
-    size = (len(replicas.hosts) - 1) // 2
-    return replicas.hosts[:size], replicas.hosts[size:]
+    """Return the largest losing side that contains the owner, and the other hosts."""
+    hosts = "a" + replicas.hosts.replace("a", "")
+    return hosts[: len(hosts) // 2], hosts[len(hosts) // 2 :]
 
 
 def split(replicas):
@@ -76,7 +79,7 @@ def kill(replicas):
 
 @contextmanager
 def kill_most(replicas):
-    for host in replicas.setup.python[:-1] + replicas.setup.elixir[1:]:
+    for host in sorted(replicas.setup.python)[:-1] + list(replicas.setup.elixir[1:]):
         replicas.kill(host)
     yield
 
@@ -113,6 +116,8 @@ FAULTS = {
 
 async def _measure(trial, label, replicas, fault):
     witness = replicas.witness
+    if fault.inject is cut_link and len(replicas.hosts) == 2:
+        fault = FAULTS["split"]  # A pair has no other link.
     seconds = fault.seconds
     if seconds == AFTER_SILENCE and replicas.setup.elixir:
         seconds = AFTER_SILENCE_BESIDE_BEAM

@@ -1,6 +1,7 @@
 """A node that contends for a lock and a singleton. It uses only the API of the last release.
 
-Usage: ``python replica.py trio|asyncio member|guest NAME PEER...``. Signals control it.
+Usage: ``python replica.py trio|asyncio member|guest epmd|gossip NAME PEER...``.
+Signals control it.
 """
 
 import ctypes
@@ -14,9 +15,9 @@ from functools import partial
 import anyio
 
 import barnacle_trio
-from barnacle_trio import Atom, PeerUnreachable, aio, epmd
+from barnacle_trio import Atom, PeerUnreachable, aio, epmd, gossip
 
-LIBRARY, ROLE, NAME, *PEERS = sys.argv[1:]
+LIBRARY, ROLE, DISCOVERY, NAME, *PEERS = sys.argv[1:]
 CONTEND, HOLD_GIL, BLOCK_LOOP = signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
 
 
@@ -42,9 +43,10 @@ async def hold_lock(node):
 
 async def main():
     api = aio if LIBRARY == "asyncio" else barnacle_trio
+    strategy = gossip(secret="failover" * 4) if DISCOVERY == "gossip" else epmd(PEERS)
     async with (
         api.open_node(NAME, member=ROLE == "member") as node,
-        api.open_barnacle(epmd(PEERS), node) as barnacle,
+        api.open_barnacle(strategy, node) as barnacle,
         anyio.create_task_group() as tasks,
     ):
         await barnacle.wait_for_nodes(len(PEERS))

@@ -46,6 +46,7 @@ class Setup(NamedTuple):
     elixir: str = ""
     library: str = "trio"
     tls: bool = False
+    discovery: str = "epmd"
 
 
 class Replica(Program):
@@ -95,7 +96,8 @@ class Replicas:
 
         role = "guest" if self.setup.elixir else "member"
         program = Path(__file__).with_name("replica.py")
-        command = [sys.executable, "-P", program, self.setup.library, role, name, *peers]
+        options = [self.setup.library, role, self.setup.discovery]
+        command = [sys.executable, "-P", program, *options, name, *peers]
         variables = environment(package_root) | {"BARNACLE_COOKIE": COOKIE}
         if self.setup.tls:
             for part in ("cert", "key", "ca"):
@@ -105,7 +107,7 @@ class Replicas:
     async def _contend(self):
         self.send_signal("a", signal.SIGHUP)
         await until(lambda: all(map(self.witness.owners, RESOURCES)))
-        for host in self.setup.python[1:]:
+        for host in self.setup.python.replace("a", ""):
             self.send_signal(host, signal.SIGHUP)
         for host in self.setup.elixir:
             await self.programs[host].write("contend\n")
