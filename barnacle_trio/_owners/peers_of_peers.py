@@ -54,7 +54,7 @@ class PeersOfPeers:
                 for name in names:
                     if name not in self._heard_of:
                         self._heard_of[name] = None
-                        self._driver.meet(name)
+                        self._driver.search.meet_if_unknown(name)
         except RemoteError:
             delay = math.inf  # It does not expose the function, and logs each attempt.
         except Exception as error:  # A bad reply from a peer must not crash this node.

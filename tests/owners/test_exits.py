@@ -26,7 +26,7 @@ def stop_node(node):
         with keeper as machine:
             machine.connected(Peer(NodeName(name), creation=1))
             machine.disconnected(NodeName(name), Ending.SILENT)
-    keeper._look_for = lambda _name: None
+    keeper.search.look_for_lost = lambda **_options: None
     assert keeper.is_stopped
 
 

@@ -16,7 +16,6 @@ from barnacle_trio._calls.jobs.worker import JobWorker
 from barnacle_trio._calls.shards import submitter as _submitter  # noqa: F401 - a peer can cause its use
 from barnacle_trio._calls.shards.declaration import Shards
 from barnacle_trio._calls.shards.holders import holders_of
-from barnacle_trio._calls.shards.introductions import Introductions
 from barnacle_trio._calls.shards.pins import Pins
 from barnacle_trio._calls.shards.protocol import FORWARDED, Address
 from barnacle_trio._calls.shards.worker import KeyedFunction, KeyedWorker
@@ -35,7 +34,6 @@ class KeyedServing:
     def __init__(self, host: Host, caller: Caller) -> None:
         self._host = host
         self._caller = caller
-        self._introductions = Introductions(host.name, host.peers, host.connect_peer, host.nursery)
 
     def worker_factory(
         self, definition: Definition, shards: Shards[Any], streams: QueuedStreamServer | None
@@ -53,7 +51,7 @@ class KeyedServing:
             shards_name=shards.name,
             is_stream=streams is not None,
             owner=self._host.shard_owners[shards.name],
-            introductions=self._introductions,
+            meet=self._host.cluster.driver.search.meet,
             load_key=definition.signature.load_first,
             declare=definition.exceptions.declare,
             forward=forward,

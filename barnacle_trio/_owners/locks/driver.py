@@ -38,14 +38,14 @@ from barnacle_trio._owners.rules.inputs import (
 from barnacle_trio._owners.rules.machine import Machine
 from barnacle_trio._owners.rules.stop import Stop
 from .batches import LockBatches
-from .peer_search import FIRST_DELAYS, PeerSearch
+from .peer_search import PeerSearch
 
 if TYPE_CHECKING:
     from .lock_set import Lock
 
 logger = logging.getLogger("barnacle_trio.messages")
 
-_ENDINGS: dict[PeerDownReason, Ending] = {
+ENDINGS: dict[PeerDownReason, Ending] = {
     "left": Ending.EXITED,
     "replaced": Ending.EXITED,
     "lost": Ending.CLOSED,
@@ -74,6 +74,7 @@ class Driver:
         self.log = RateLimitedLogger(logger)
         self.machine = Machine(_describe_node(manager), random.random)
         self.listings = Listings(self._on_listing)
+        self.search = PeerSearch(self.machine, manager, dialler)
         # These are called when `Machine.standing` has changed, or a lost peer has gone.
         self.change_callbacks: set[Callable[[], None]] = set()
         # These are called with the name of a peer that has exited, or of a client that has closed
@@ -88,7 +89,6 @@ class Driver:
         self._record_event = record_event
         self._is_findable = is_findable
         self._batches = LockBatches(processes, self.log, self.report_answers)
-        self._search = PeerSearch(dialler, manager.nursery, self._should_connect)
         self._connections: dict[NodeName, Connection] = {}
         self._effects: deque[effects.Effect] = deque()
         self._is_performing = False
@@ -138,6 +138,12 @@ class Driver:
         with self:
             pass
 
+    def check(self) -> None:
+        """Make a step, and look for the peers that hold up an owner. Call it regularly."""
+        self.step()
+        self._log_stop()
+        self.search.look_for_lost(is_joining=self._joining.is_active)
+
     @trio.lowlevel.enable_ki_protection  # Ctrl-C must not end the node before its goodbye.
     async def _keep_time(self) -> None:
         while True:
@@ -172,7 +178,7 @@ class Driver:
                     limits.MAX_HELD_LOCKS,
                 )
             case effects.Exited(peer):
-                self._search.stop(peer)
+                self.search.stop(peer)
                 for on_exit in tuple(self.exit_callbacks):
                     on_exit(peer)
             case effects.Changed():
@@ -248,7 +254,7 @@ class Driver:
 
     def _on_peer_change(self, change: PeerChange) -> None:
         name = change.node
-        self._search.stop(name)
+        self.search.stop(name)
         if isinstance(change, PeerDown):
             if (connection := self._connections.pop(name, None)) is not None:
                 self._on_disconnect(name, self._ending_of(connection, change))
@@ -266,7 +272,7 @@ class Driver:
             return Ending.EXITED
         if change.reason == "lost" and self._is_too_late_to_return(connection):
             return Ending.SILENT
-        return _ENDINGS[change.reason]
+        return ENDINGS[change.reason]
 
     def _is_too_late_to_return(self, connection: Connection) -> bool:
         """Return whether a pause has used up the time that a closed connection has (rule 3).
@@ -283,45 +289,12 @@ class Driver:
         with self as machine:
             was_paused = self._manager.was_paused(trio.current_time())
             machine.disconnected(name, ending, was_paused=was_paused)
-        if ending is Ending.CLOSED and not self.has_gone(name) and not self._phase.is_closed:
-            self._search.start(name, FIRST_DELAYS)
+        if ending is Ending.CLOSED:
+            self.search.check_for_crash(name)
 
     def _on_failed_dial(self, name: NodeName, error: Exception) -> None:
         with self as machine:
             machine.dial_failed(name, _outcome_of(error))
-
-    # -- Dials -------------------------------------------------------------------------------------
-
-    def check(self) -> None:
-        """Look for the peers that hold up an owner, here or elsewhere. Call it regularly."""
-        self.step()
-        self._log_stop()
-        quorum = self.machine.quorum
-        for name in [*self.machine.grants.kept, *(quorum.missing if self._lacks_peers() else ())]:
-            is_being_dialled = self._joining.is_active and quorum.is_only_listed(name)
-            if not (is_being_dialled or self.has_gone(name) or name in self._manager.peers):
-                self._look_for(name)
-
-    def meet(self, name: NodeName) -> None:
-        """Dial a peer's peer in the background, unless this node knows it."""
-        if self._may_dial and name != self.machine.local.name and self.has_gone(name):
-            self._look_for(name)
-
-    def _look_for(self, name: NodeName) -> None:
-        if not self._phase.is_closed:
-            self._search.start(name)
-
-    @property
-    def _may_dial(self) -> bool:
-        return self._manager.settings.auto_connect == "always" and not self._phase.is_draining
-
-    def _lacks_peers(self) -> bool:
-        return not self.machine.standing.may_take and self.is_needed
-
-    def _should_connect(self, name: NodeName) -> bool:
-        """Return whether to connect to a lost peer, which a program without locks would notice."""
-        is_wanted = self.machine.quorum.may_redial(name) and self._lacks_peers()
-        return self._may_dial and (is_wanted or self.has_gone(name))
 
 
 def _lock(claim: Claim) -> Lock:

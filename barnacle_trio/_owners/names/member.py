@@ -17,6 +17,8 @@ from barnacle_trio._beam.protocol import control
 from barnacle_trio._core.transport import PeerDown
 from barnacle_trio._owners.context import NodeContext
 from barnacle_trio._owners.keys import GLOBAL_NAME_SERVER, NAMES_LOCK, term_key
+from barnacle_trio._owners.locks.driver import ENDINGS
+from barnacle_trio._owners.rules.inputs import Ending
 from barnacle_trio.etf import Atom, EncodeError, Pid
 from . import messages
 from .merging import MergeCoordinator
@@ -143,8 +145,7 @@ class GlobalMember:
         self.merges.peer_gone(node)
         self._publish_changes()
 
-        was_intended = change.reason in ("left", "closed_by_us")
-        if was_member and not was_intended:
+        if was_member and ENDINGS[change.reason] in (Ending.CLOSED, Ending.SILENT):
             self.partitions.redial(node)
 
     def handle_message(self, peer: NodeName, payload: Any) -> bool:
