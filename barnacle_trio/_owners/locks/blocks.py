@@ -17,7 +17,7 @@ from barnacle_trio._base.user_code import calling_task
 from barnacle_trio._beam.connections.connection import Connection
 from barnacle_trio._core.loop.joining import Joining, is_called_by_barnacle
 from barnacle_trio._owners.asyncio_cleanup import cancel_once
-from barnacle_trio._owners.exclusive_work import ExclusiveWork
+from barnacle_trio._owners.exclusive_work import NODE_CLOSED, ExclusiveWork
 from barnacle_trio._owners.keys import GLOBAL, Key, term_key
 from barnacle_trio._owners.rules.claim import Kind
 from barnacle_trio.etf import decode, encode
@@ -119,7 +119,7 @@ class Locks:
             if lock.is_held:
                 return
 
-        if stop := self._machine.stop:
+        if self._machine.standing.is_stuck and (stop := self._machine.stop):
             raise PeerUnreachable(
                 f"cannot take the lock {safe_repr(name)}, because {stop.reason}: {stop.remedy}"
             )
@@ -129,10 +129,16 @@ class Locks:
     async def try_hold(self, resource: Any) -> AsyncIterator[SingleLock | None]:
         """Make one attempt, for code that cancels itself if the lock is lost.
 
-        Yields None if the attempt fails. Raises `PeerUnreachable` on a client without a peer.
+        Yields None if the attempt fails. Raises `PeerUnreachable` on a client without a peer, and
+        `trio.ClosedResourceError` if the node leaves during the attempt.
         """
         with self._enter(self._check_resource(resource)) as lock:
-            if await self._acquire(lock, wait=False):
+            # The caller can outlive the node, whose timer is what ends a wait for peers.
+            with trio.CancelScope() as scope, self._work.track(scope, "lock", resource):
+                await self._acquire(lock, wait=False)
+            if scope.cancelled_caught:
+                raise trio.ClosedResourceError(NODE_CLOSED)
+            if lock.is_held:
                 yield lock
                 return
         yield None

@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import trio
+
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._beam.processes.inbox import Inbox
 from barnacle_trio._beam.processes.links import NOCONNECTION
@@ -69,12 +71,14 @@ class LockSet(Inbox):
         key, requester = term_key(resource), self._requester_key
         return Lock(key, self.pid, requester, kind, waits, voters, resource=resource, holder=self)
 
+    @trio.lowlevel.enable_ki_protection  # All locks of the node share the state of the machine.
     def want(self, locks: Iterable[Lock]) -> None:
         with self._driver as machine:
             for lock in locks:
                 self._locks[lock] = None
                 machine.want(lock)
 
+    @trio.lowlevel.enable_ki_protection
     def release(self, locks: Iterable[Lock]) -> None:
         """Release locks, or stop waiting for them. This does not wait for other nodes."""
         with self._driver as machine:
@@ -83,6 +87,7 @@ class LockSet(Inbox):
                     del self._locks[lock]
                     machine.release(lock)
 
+    @trio.lowlevel.enable_ki_protection
     def stop(self) -> None:
         """Release all locks, and end the process."""
         if self._locks:
