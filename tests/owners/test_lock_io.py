@@ -1,4 +1,4 @@
-"""What locks do at a cold start, at Ctrl-C, and when their node closes."""
+"""What locks do at a cold start, at Ctrl-C, beside a silent server, and when their node closes."""
 
 import signal
 
@@ -7,6 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from barnacle_trio import Atom, NodeName, open_barnacle
+from barnacle_trio._owners.locks.batches import LockBatches
 from barnacle_trio._owners.rules.claims import Claims
 from barnacle_trio._owners.rules.inputs import Ending, Peer
 from barnacle_trio.testing import open_memory_nodes
@@ -51,6 +52,25 @@ async def test_second_attempt_at_a_cold_start_fails_without_an_error(network, au
     assert results == [False, True]
 
 
+async def test_unanswered_otp_requests_do_not_accumulate(a, b, autojump_clock, monkeypatch):
+    """Simulate a BEAM node that stays connected, but whose lock server is suspended."""
+    await a.connect(B)
+    monkeypatch.setattr(LockBatches, "add", lambda _self, _send: False)
+    monkeypatch.setattr(b._runtime.cluster, "_reply", lambda _peer, _reply: None)
+    monitors = a._runtime.processes.monitors._owned
+    before = len(monitors)
+
+    async def wait_for_lock():
+        async with a.lock("x"):
+            raise AssertionError("the lock must not be granted")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait_for_lock)
+        await trio.sleep(100)
+        assert len(monitors) <= before + 1
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize("method", ["_enqueue", "_withdraw"])
 def test_ctrl_c_does_not_interrupt_the_machine(method, monkeypatch):
     original = getattr(Claims, method)
@@ -62,13 +82,16 @@ def test_ctrl_c_does_not_interrupt_the_machine(method, monkeypatch):
         original(*args)
         finished.append(method)
 
+    async def lock_and_sleep(node):
+        await is_free(node)
+        await trio.sleep(1)
+
     async def main():
         async with open_memory_nodes(A, B) as (a, b):
             await a.connect(B)
             monkeypatch.setattr(Claims, method, interrupt)
             with pytest.raises(KeyboardInterrupt):
-                await is_free(a)
-                await trio.sleep(1)
+                await lock_and_sleep(a)
             assert finished
             await trio.sleep(1)
             assert await is_free(b)

@@ -53,6 +53,7 @@ class LockSet(Inbox):
         self._requester_key = term_key(self._requester)
         self._locks: dict[Lock, None] = {}
         self._calls: dict[Reference, Callable[[Any], None]] = {}
+        self._requests: dict[tuple[Claim, NodeName], Reference] = {}  # the calls of ``set_lock``
         self._processes.add(self)
 
     def on_taken(self, lock: Lock) -> None:
@@ -122,11 +123,20 @@ class LockSet(Inbox):
     def send_as_otp(self, lock: Lock, send: Send) -> None:
         lock_id = (lock.resource, self._requester)
         if send.operation is Operation.RELEASE:
+            # Otherwise, each attempt would leave a call behind while the peer does not reply.
+            if (ref := self._requests.pop((lock, send.peer), None)) is not None:
+                self._processes.monitors.demonitor(ref)
+                self._calls.pop(ref, None)
             self._send(send.peer, self._processes.identifiers.make_reference(), (DEL_LOCK, lock_id))
         elif not self.ended:
-            self.start_call(send.peer, (SET_LOCK, lock_id), partial(self._on_lock_reply, send))
+            ref = self.start_call(
+                send.peer, (SET_LOCK, lock_id), partial(self._on_lock_reply, send)
+            )
+            if ref in self._calls:
+                self._requests[lock, send.peer] = ref
 
     def _on_lock_reply(self, send: Send, reply: Any) -> None:
+        self._requests.pop((send.claim, send.peer), None)
         # The machine hears of a disconnect by itself, together with what that means for its quorum.
         if reply is DISCONNECTED:
             return
@@ -135,7 +145,9 @@ class LockSet(Inbox):
             answer = Answer.GRANTED if reply else Answer.REFUSED
         self._driver.report_answers(send.peer, [(send, answer)])
 
-    def start_call(self, node: NodeName, request: Any, on_reply: Callable[[Any], None]) -> None:
+    def start_call(
+        self, node: NodeName, request: Any, on_reply: Callable[[Any], None]
+    ) -> Reference:
         """Call ``global_name_server`` on a node."""
         ref = self._processes.identifiers.make_reference()
         self._calls[ref] = on_reply
@@ -146,6 +158,7 @@ class LockSet(Inbox):
         self._processes.monitors.add(ref, node, GLOBAL_NAME_SERVER, self.pid, on_down)
         if ref in self._calls:  # The monitor fires immediately if the node is already gone.
             self._send(node, ref, request)
+        return ref
 
     def _send(self, node: NodeName, ref: Reference, request: Any) -> None:
         message = (GEN_CALL, (self.pid, ref), request)
