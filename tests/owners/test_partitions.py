@@ -479,7 +479,8 @@ async def test_node_waits_for_a_paused_owner_once_the_witness_exits(autojump_clo
         await cluster.start("b")
         await trio.sleep(4)
         cluster["c"].kill()
-        await expect_takeover(cluster, "a", 25)
+        await expect_no_change(cluster, 15)
+        await expect_takeover(cluster, "ab", 10)
 
 
 async def test_first_name_that_starts_without_its_only_peer_continues(autojump_clock, open_cluster):

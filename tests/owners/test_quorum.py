@@ -10,7 +10,7 @@ from barnacle_trio._owners.rules.quorum import Quorum
 
 
 def make_quorum(local, connected="", silent="", closed="", **options):
-    quorum = Quorum(Local(local, failure_timeout=0.0, **options))
+    quorum = Quorum(Local(local, failure_timeout=10.0, **options))
     for name in connected + silent + closed:
         quorum.record_connection(name, counts=True)
     for name in silent + closed:

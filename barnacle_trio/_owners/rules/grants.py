@@ -120,8 +120,7 @@ class Grants:
         }
         # The names lock follows OTP's rules, by which every side of a partition continues.
         self._free(grant for grant in self._grants_to(peer) if grant[0] == NAMES_LOCK)
-        earlier = self.kept.get(peer, {})
-        self._set_kept(peer, {grant: earlier.get(grant, until) for grant in self._grants_to(peer)})
+        self._set_kept(peer, dict.fromkeys(self._grants_to(peer), until))
 
     def free_kept(self, peer: NodeName, *, except_creation: int | None = None) -> None:
         """Free the grants that a peer has not confirmed, apart from those of one incarnation."""

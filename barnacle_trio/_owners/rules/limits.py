@@ -3,10 +3,11 @@
 Safety rests on one inequality. When a connection breaks, the node on the smaller side must have
 cancelled its locks before the other side frees their grants::
 
-    how much later it notices the break  +  RETURN_TIMEOUT  <  failure_timeout
+    how much later it notices the break  +  return_timeout()  <  failure_timeout
 
-Two nodes notice silence within one interval of their probes of each other. What remains of the
-right side is the time in which cancelled code can clean up.
+Two nodes notice silence within one probe interval and one check of each other, which is at most
+half of ``failure_timeout``. What remains of the right side is the time in which cancelled code can
+clean up: 3.5 s by default, and never less than three tenths of ``failure_timeout``.
 """
 
 from barnacle_trio._base.rates import backoff
@@ -53,6 +54,11 @@ LOCKS_PER_SHARD_SET = 1024
 MAX_GRANTS_PER_NODE = MAX_HELD_LOCKS + MAX_SHARD_SETS * LOCKS_PER_SHARD_SET + 1000
 # The peers that may still be running. The oldest is dropped first.
 MAX_LOST_PEERS = 5000
+
+
+def return_timeout(failure_timeout: float) -> float:
+    """Return `RETURN_TIMEOUT`, or less if a short ``failure_timeout`` leaves no time for it."""
+    return min(RETURN_TIMEOUT, failure_timeout / 5)
 
 
 def retry_delay(failures: int, jitter: float) -> float:

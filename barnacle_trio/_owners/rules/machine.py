@@ -90,7 +90,8 @@ class Machine:
         self._review_at = min(quorum.next_deadline, start.next_deadline)
 
         may_take = quorum.may_take and not (start.awaits_discovery or start.is_alone)
-        standing = Standing(may_take, quorum.may_keep, bool(quorum.awaited), self._find_cause())
+        awaits_peers = any(name != self.local.name for name in quorum.awaited)
+        standing = Standing(may_take, quorum.may_keep, awaits_peers, self._find_cause())
         self._allowed = {kind for kind in Kind if self._allows(kind, standing)}
         if standing == self.standing:
             return
@@ -162,10 +163,16 @@ class Machine:
     def was_frozen(self, seconds: float) -> None:
         """Give up all locks if peers may have taken them while this process was silent (rule 9)."""
         has_peers = len(self.quorum.connected) > 1 or bool(self.quorum.missing)
+        # A node that has started meanwhile does not wait any longer than this (rule 6).
+        if seconds > limits.FORGET_AFTER:
+            has_peers |= self.listing.includes_local(self.local.name)
         if seconds > self.local.failure_timeout and self.local.listens and has_peers:
             self.claims.lose_all(
                 f"this process was frozen for {seconds:.0f} s, so another node may have taken it"
             )
+            # It may not even know that node yet, so it must have time to discover and to dial.
+            self.quorum.wait_for(self.local.name, self._now)
+            self._review()
 
     # -- Events about locks from peers -------------------------------------------------------------
 
@@ -220,6 +227,10 @@ class Machine:
         self.peers[peer.name] = peer
         self.quorum.record_connection(peer.name, counts=peer.counts)
         self.grants.free_kept(peer.name, except_creation=peer.creation)
+        if peer.runs is Runs.PYTHON:
+            # The peer relies on this connection now. If that fails before the peer has confirmed
+            # its grants, they must last until this node has noticed, and keeps them again.
+            self.grants.keep(peer.name, self._now + 2 * self.local.failure_timeout)
         self.claims.peer_up(peer)
         self._review()
 

@@ -40,6 +40,7 @@ class Quorum:
         self._hidden = {local.name} if local.is_hidden else set()
         self._can_stop = local.can_stop
         self._failure_timeout = local.failure_timeout
+        self._return_timeout = limits.return_timeout(local.failure_timeout)
         self.connected = {local.name}
         # The peers that may still be running, including those that are not counted (any more).
         self.lost: dict[NodeName, _Loss] = {}
@@ -69,7 +70,11 @@ class Quorum:
     @property
     def may_take(self) -> bool:
         """Whether the node may become the owner of something."""
-        return self._is_enough(()) and not (self.awaited or self._fears_rival or self._wait_until)
+        is_waiting = self.awaited or (self._wait_until and self._was_split(self.missing))
+        return self._is_enough(()) and not (is_waiting or self._fears_rival)
+
+    def _was_split(self, missing: Iterable[NodeName]) -> bool:
+        return not all(map(self.is_only_listed, missing))
 
     @property
     def _fears_rival(self) -> bool:
@@ -86,8 +91,7 @@ class Quorum:
         present = self.connected.union(returning) - self._hidden
         missing = self.missing.keys() - present
         out_of_reach = self._behind(missing) - self._behind(present) - present
-        was_split = not all(map(self.is_only_listed, missing))
-        if was_split and self._has_listed(present) != self._has_listed(missing):
+        if self._was_split(missing) and self._has_listed(present) != self._has_listed(missing):
             voters = self._ever_listed | self.contenders
             present, missing = present & voters, missing & voters
         return present, missing | out_of_reach
@@ -136,17 +140,17 @@ class Quorum:
                 self._rivals[name] = now + FORGET_AFTER
 
     def _update_wait_after_exit(self, now: float) -> None:
-        """Take nothing for a while if a peer exits during a stop, or soon after it.
+        """If a peer exits during a stop or soon after it, take nothing while others are missing.
 
         That peer may just have left the side of an owner, which has yet to notice. It was then the
-        only node on this side that would have refused the owner's locks.
+        only node on this side that would have refused the owner's locks. So the owner gets one
+        timeout to notice, and another to stop. The wait outlasts the return of the missing peers,
+        because a connection can fail again before the owner's claims have arrived.
         """
         if self._has_new_exit:
             self._has_new_exit = False
-            self._wait_until = self._last_stopped_at + self._failure_timeout + RETURN_TIMEOUT
-        if self._wait_until is not None and (
-            now >= self._wait_until or all(map(self.is_only_listed, self.missing))
-        ):
+            self._wait_until = self._last_stopped_at + 2 * self._failure_timeout
+        if self._wait_until is not None and now >= self._wait_until:
             self._wait_until = None
 
     # -- Events ------------------------------------------------------------------------------------
@@ -170,7 +174,7 @@ class Quorum:
         if counts:
             self.missing[name] = now
             if ending is not Ending.SILENT:
-                self._returning[name] = now + RETURN_TIMEOUT
+                self._returning[name] = now + self._return_timeout
 
     def record_exit(self, name: NodeName) -> None:
         self._has_new_exit |= name in self.connected or name in self.missing
@@ -182,7 +186,7 @@ class Quorum:
             if name not in self.connected and name not in self.lost:
                 self._add_loss(name, _Loss(was_connected=False))
                 self.missing[name] = now
-                self._returning[name] = now + RETURN_TIMEOUT
+                self._returning[name] = now + self._return_timeout
                 self.wait_for(name, now)
 
     def record_failed_dial(self, name: NodeName, now: float, *, is_rival: bool = False) -> None:
