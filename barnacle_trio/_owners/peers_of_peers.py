@@ -6,6 +6,7 @@ Those that it cannot reach are missing while every peer between them is.
 
 import logging
 import math
+from collections.abc import Collection
 
 import trio
 
@@ -49,15 +50,22 @@ class PeersOfPeers:
         try:
             if peer in self._context.peers:  # Otherwise the call would dial it.
                 names = read_nodes(await self._context.call(peer, "erlang", "nodes", ()))
-                with self._driver as machine:
-                    machine.told_of_peers(peer, names)
-                for name in names:
-                    if name not in self._heard_of:
-                        self._heard_of[name] = None
-                        self._driver.search.meet_if_unknown(name)
+                self._meet(peer, names)
         except RemoteError:
             delay = math.inf  # It does not expose the function, and logs each attempt.
         except Exception as error:  # A bad reply from a peer must not crash this node.
             logger.debug("[%s] did not list its peers: %s", peer, safe_repr(error))
         if peer in self._ask_at:
             self._ask_at[peer] = trio.current_time() + delay
+
+    def _meet(self, informant: NodeName, names: Collection[NodeName]) -> None:
+        new_names = [name for name in names if name not in self._heard_of]
+        with self._driver as machine:
+            # Until those dials end, only the informant refuses the others' locks, and it may exit.
+            for name in new_names:
+                if name != machine.local.name and self._driver.has_gone(name):
+                    machine.quorum.wait_for(name, trio.current_time())
+            machine.told_of_peers(informant, names)
+        for name in new_names:
+            self._heard_of[name] = None
+            self._driver.search.meet_if_unknown(name)
