@@ -1,6 +1,7 @@
-"""Workers that are deployed as in docs/guides/operations.md never hold the same lock."""
+"""Workers that are deployed as in docs/guides/operations.md never own the same thing."""
 
 import signal
+import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
@@ -10,7 +11,7 @@ from tests.lab.network import open_lan
 from tests.support.beam import unique
 from tests.support.cli_lab import barnacle, command, environ, output, serving
 from tests.support.pages import blocks
-from tests.support.process import ROOT, run_program
+from tests.support.process import ROOT, run_program, until
 from tests.support.programs import require_program
 
 pytestmark = pytest.mark.slow
@@ -31,6 +32,35 @@ async def try_lock() -> bool:
     async with current_node().lock("invoices", wait=False) as is_held:
         return is_held
 """
+TENANTS = """
+import os
+from contextlib import asynccontextmanager
+from barnacle_trio import Shards, remote
+
+TENANTS = Shards("tenants", int)
+
+def record(event, key):
+    with open("events", "a") as file:
+        print(event, key, os.environ["BARNACLE_NAME"], file=file)
+
+@asynccontextmanager
+async def open_tenant(key):
+    record("opens", key)
+    try:
+        yield
+    finally:
+        record("closes", key)
+
+tenants = TENANTS.implement(open_tenant, keys=range(40))
+
+@remote(shards=TENANTS)
+async def visit(key: int) -> None:
+    pass
+"""
+# Kubernetes' own add-on has the same TTL and the same cache.
+COREFILE = "test {\n file zone {\n  reload 100ms\n }\n cache 30\n}\n"
+ZONE = "$ORIGIN test.\n$TTL 30\n@ SOA ns hostmaster {serial} 7200 1800 86400 30\n"
+CACHE_TIMEOUT = 90  # seconds, for the cache and a busy machine
 
 
 class Pods:
@@ -40,6 +70,7 @@ class Pods:
         self.lan = lan
         self._folder = folder
         self._stack = stack
+        self._serial = 0
 
     async def start(self, host, *words, **variables):
         secrets = {"BARNACLE_COOKIE": "5f" * 32, "BARNACLE_PAGE_TOKEN": "t" * 32}
@@ -50,10 +81,17 @@ class Pods:
         return await self._stack.enter_async_context(run_program(*line, cwd=self._folder, env=env))
 
     async def start_dns(self, listed_hosts):
-        records = [f"--host-record=shop.test,{self.lan[host].address}" for host in listed_hosts]
-        options = ("--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--local=/#/")
-        dnsmasq = await self.start("dns", require_program("dnsmasq"), *options, *records)
-        await dnsmasq.wait(lambda: "started" in dnsmasq.err)
+        (self._folder / "Corefile").write_text(COREFILE)
+        self.publish(listed_hosts)
+        coredns = await self.start("dns", require_program("coredns"))
+        await coredns.line("CoreDNS-")
+
+    def publish(self, hosts):
+        """Make these the pods of the service. The cache keeps its answer for up to 30 s."""
+        self._serial += 1
+        records = "".join(f"shop A {self.lan[host].address}\n" for host in hosts)
+        (self._folder / "zone.new").write_text(ZONE.format(serial=self._serial) + records)
+        (self._folder / "zone.new").replace(self._folder / "zone")
 
     async def serve(self, host, *arguments):
         worker = await self.start(host, *command(*arguments), BARNACLE_NAME=self.name(host))
@@ -68,28 +106,73 @@ class Pods:
 
 
 @asynccontextmanager
-async def open_pods(folder):
-    (folder / "shop.py").write_text(SHOP)
+async def open_pods(folder, hosts=("old", "new"), module=SHOP):
+    (folder / "shop.py").write_text(module)
     async with AsyncExitStack() as stack:
-        lan = stack.enter_context(open_lan(["dns", "old", "new"]))
+        lan = stack.enter_context(open_lan(["dns", *hosts]))
         (folder / "resolv.conf").write_text(f"nameserver {lan['dns'].address}\nsearch test\n")
         yield Pods(lan, folder, stack)
 
 
-@pytest.mark.needs_hosts
-async def test_new_pod_respects_the_lock_of_a_deleted_pod(tmp_path):
+def read_manifest():
+    """Return the arguments of ``barnacle``, and whether the service lists unready pods."""
     [manifest] = (b.text for b in blocks("yaml") if b.page == "docs/guides/operations.md")
     service, deployment = yaml.safe_load_all(manifest)
     [container] = deployment["spec"]["template"]["spec"]["containers"]
-    arguments = container["command"][1:]
+    return container["command"][1:], service["spec"].get("publishNotReadyAddresses")
 
-    async with open_pods(tmp_path) as pods:
+
+def read_owners(folder):
+    """Return the nodes on which a key is open, and check that no key was ever open twice."""
+    owners = {}
+    for event, key, node in map(str.split, (folder / "events").read_text().splitlines()):
+        if event == "opens":
+            assert owners.setdefault(key, node) == node, f"{node} has opened the open key {key}"
+        else:
+            del owners[key]
+    return set(owners.values()) if len(owners) == 40 else None
+
+
+@pytest.mark.needs_hosts
+async def test_keys_have_one_owner_through_a_cold_start_and_a_rollout(tmp_path):
+    """The rollout ignores ``minReadySeconds``, so the cache lists no new pod while it lasts."""
+    arguments, _ = read_manifest()
+    (tmp_path / "events").touch()
+
+    async def settle():
+        await until(lambda: read_owners(tmp_path) == set(map(pods.name, workers)), CACHE_TIMEOUT)
+
+    async with open_pods(tmp_path, "abcxyz", TENANTS) as pods:
+        await pods.start_dns([])
+        look_up = "import socket; socket.gethostbyname('shop')"
+        await (await pods.start("dns", sys.executable, "-c", look_up)).end(None)  # fills the cache
+        pods.publish("abc")
+        workers = {host: await pods.serve(host, *arguments) for host in "abc"}
+        await settle()
+
+        for old, new in zip("abc", "xyz", strict=True):
+            pods.publish([*workers, new])
+            workers[new] = await pods.serve(new, *arguments)
+            workers[old].process.send_signal(signal.SIGTERM)
+            assert (await workers.pop(old).end(None)).code == 0
+            pods.publish(workers)
+        await settle()
+
+
+@pytest.mark.needs_hosts
+async def test_new_pod_respects_the_lock_of_a_deleted_pod(tmp_path):
+    arguments, lists_unready_pods = read_manifest()
+    hosts = ["first", "old", "new"]
+
+    async with open_pods(tmp_path, hosts) as pods:
         # Neither a pod that drains nor one that starts is ready.
-        lists_unready_pods = service["spec"].get("publishNotReadyAddresses")
-        await pods.start_dns(["old", "new"] if lists_unready_pods else [])
+        await pods.start_dns(hosts if lists_unready_pods else [])
+        first = await pods.serve("first", *arguments)  # Alone, a pod waits 36 s for its first lock.
         old = await pods.serve("old", *arguments)
         billing = await pods.call("old", "bill", "done")
         await old.line("holding")
+        first.process.send_signal(signal.SIGTERM)
+        await first.end(None)
         old.process.send_signal(signal.SIGTERM)
         await old.line("leaving")
 

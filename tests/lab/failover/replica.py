@@ -43,7 +43,7 @@ async def hold_lock(node):
 
 async def main():
     api = aio if LIBRARY == "asyncio" else barnacle_trio
-    strategy = gossip(secret="failover" * 4) if DISCOVERY == "gossip" else epmd(PEERS)
+    strategy = gossip(secret="failover" * 4) if DISCOVERY == "gossip" else epmd([NAME, *PEERS])
     async with (
         api.open_node(NAME, member=ROLE == "member") as node,
         api.open_barnacle(strategy, node) as barnacle,
