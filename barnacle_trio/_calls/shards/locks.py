@@ -7,8 +7,8 @@ from typing import Any
 import trio
 
 from barnacle_trio._core.loop.joining import Joining
-from barnacle_trio._owners.locks.driver import Driver
-from barnacle_trio._owners.locks.lock_set import Lock, LockSet
+from barnacle_trio._owners.locks.driver import Driver, Lock
+from barnacle_trio._owners.locks.lock_set import LockSet
 from barnacle_trio._owners.rules.claim import Kind
 from barnacle_trio.etf import Atom
 from .shard import Shard

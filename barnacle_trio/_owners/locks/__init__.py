@@ -1,4 +1,4 @@
-"""Connects the machine of `rules/` to a node, and offers its locks to the rest of the package.
+"""Connects the state machine of ownership to a node, and offers its locks to the package.
 
 ==================  ===============================================================================
 the machine's I/O   `driver.py` feeds it, and carries out its effects. `batches.py` sends requests

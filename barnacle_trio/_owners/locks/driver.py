@@ -8,7 +8,8 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, cast
+from dataclasses import dataclass
+from typing import Any, Protocol, cast
 
 import trio
 
@@ -40,9 +41,6 @@ from barnacle_trio._owners.rules.stop import Stop
 from .batches import LockBatches
 from .peer_search import PeerSearch
 
-if TYPE_CHECKING:
-    from .lock_set import Lock
-
 logger = logging.getLogger("barnacle_trio.messages")
 
 ENDINGS: dict[PeerDownReason, Ending] = {
@@ -52,6 +50,20 @@ ENDINGS: dict[PeerDownReason, Ending] = {
     "silent": Ending.SILENT,
     "closed_by_us": Ending.DISCONNECTED,
 }
+
+
+class Holder(Protocol):
+    """What the driver needs from a `LockSet`."""
+
+    def perform(self, lock: Lock, effect: effects.Effect) -> None: ...
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Lock(Claim):
+    """One lock of a `LockSet`. Set ``is_used`` before any code runs under it."""
+
+    resource: Any
+    holder: Holder
 
 
 class Driver:
@@ -156,13 +168,9 @@ class Driver:
             case effects.Send():
                 # Peers check the owner process of the names lock, which a batch does not name.
                 if effect.claim.kind is Kind.NAMES or not self._batches.add(effect):
-                    _lock(effect.claim).holder.send_as_otp(_lock(effect.claim), effect)
-            case effects.Taken():
-                _lock(effect.claim).holder.report_taken(_lock(effect.claim))
-            case effects.Refused(claim, lacks_peer):
-                _lock(claim).holder.report_refused(_lock(claim), lacks_peer=lacks_peer)
-            case effects.Lost(claim, reason):
-                _lock(claim).holder.report_lost(_lock(claim), reason)
+                    _pass_to_set(effect.claim, effect)
+            case effects.Taken() | effects.Refused() | effects.Lost():
+                _pass_to_set(effect.claim, effect)
             case effects.SendListed(peer):
                 self._batches.add_listed(peer)
             case effects.Unanswered(peers, kind):
@@ -297,8 +305,9 @@ class Driver:
             machine.dial_failed(name, _outcome_of(error))
 
 
-def _lock(claim: Claim) -> Lock:
-    return cast("Lock", claim)  # Only a `LockSet` gives the machine claims.
+def _pass_to_set(claim: Claim, effect: effects.Effect) -> None:
+    lock = cast("Lock", claim)  # Only a `LockSet` gives the machine claims.
+    lock.holder.perform(lock, effect)
 
 
 def _describe_node(manager: ConnectionManager) -> Local:

@@ -1,7 +1,6 @@
 """`LockSet`, the process that owns any number of locks, without a task."""
 
 from collections.abc import Callable, Iterable, Set
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -14,10 +13,10 @@ from barnacle_trio._beam.protocol import control
 from barnacle_trio._beam.protocol.control import GEN_CALL
 from barnacle_trio._owners.keys import GLOBAL_NAME_SERVER, term_key
 from barnacle_trio._owners.rules.claim import Claim, Kind, Stage
-from barnacle_trio._owners.rules.effects import Send
+from barnacle_trio._owners.rules.effects import Effect, Lost, Refused, Send, Taken
 from barnacle_trio._owners.rules.inputs import Answer, Operation
 from barnacle_trio.etf import Atom, Reference
-from .driver import Driver
+from .driver import Driver, Lock
 
 SET_LOCK = Atom("set_lock")
 DEL_LOCK = Atom("del_lock")
@@ -26,14 +25,6 @@ KILLED = "the process that owns the lock received an exit signal"
 # These stand in for the reply of a node that has disconnected, or has no ``global_name_server``.
 DISCONNECTED = object()
 NO_SERVER = object()
-
-
-@dataclass(slots=True, eq=False, kw_only=True)
-class Lock(Claim):
-    """One lock of a `LockSet`. Set ``is_used`` before any code runs under it."""
-
-    resource: Any
-    holder: LockSet
 
 
 class LockSet(Inbox):
@@ -103,24 +94,22 @@ class LockSet(Inbox):
             for lock in self._locks:
                 machine.claims.lose(lock, KILLED)
 
-    # -- Effects -----------------------------------------------------------------------------------
-
-    def report_taken(self, lock: Lock) -> None:
-        if lock.stage is Stage.HELD:  # An earlier effect may have led to its release or loss.
-            self.on_taken(lock)
-
-    def report_refused(self, lock: Lock, *, lacks_peer: bool) -> None:
-        if lock in self._locks:
-            del self._locks[lock]
-            self.on_refused(lock, lacks_peer=lacks_peer)
-
-    def report_lost(self, lock: Lock, reason: str) -> None:
-        if lock.stage is Stage.LOST:
-            self.on_lost(lock, reason)
+    def perform(self, lock: Lock, effect: Effect) -> None:
+        # An earlier effect may have led to the release or the loss of the lock.
+        match effect:
+            case Send():
+                self._send_as_otp(lock, effect)
+            case Taken() if lock.stage is Stage.HELD:
+                self.on_taken(lock)
+            case Refused() if lock in self._locks:
+                del self._locks[lock]
+                self.on_refused(lock, lacks_peer=effect.lacks_peer)
+            case Lost() if lock.stage is Stage.LOST:
+                self.on_lost(lock, effect.reason)
 
     # -- OTP's messages ----------------------------------------------------------------------------
 
-    def send_as_otp(self, lock: Lock, send: Send) -> None:
+    def _send_as_otp(self, lock: Lock, send: Send) -> None:
         lock_id = (lock.resource, self._requester)
         if send.operation is Operation.RELEASE:
             # Otherwise, each attempt would leave a call behind while the peer does not reply.

@@ -8,8 +8,8 @@ import trio
 from barnacle_trio._base.errors import PeerUnreachable
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._owners.rules.claim import Kind, Stage
-from .driver import Driver
-from .lock_set import Lock, LockSet
+from .driver import Driver, Lock
+from .lock_set import LockSet
 
 
 class SingleLock(LockSet):
