@@ -16,7 +16,8 @@
 
 The search covers every order of the events of one instant. It samples time: a fault strikes at a
 deadline or half a second before it, and one whole side of a cut notices it either as early as
-possible, or as late. Each lock waits, and is used as soon as it is taken.
+possible, or as late. Each lock waits, and is used as soon as it is taken. A retry can start at any
+such time, unless a silent link already holds `MAX_BACKLOG` messages of that node.
 
 It does not cover the driver, BEAM nodes, clients, several locks, unused shards, nodes that share a
 host, strategies that list only what they reach, failures of discovery, or the delay before a redial

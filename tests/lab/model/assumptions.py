@@ -20,6 +20,7 @@ About the nodes and the network:
    its answer is at most `STALE_FOR` old.
 
 The functions below exclude the other remaining limits, and name the stalls that the rules accept.
+The files ``tests/owners/scenarios/limit_*`` show what happens beyond some of these limits.
 """
 
 from itertools import combinations
