@@ -20,7 +20,7 @@ from barnacle_trio._owners.rules.claim import Stage
 from .watchdog import LoopMonitor
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop, TimerHandle
+    import asyncio
 
 
 class PauseGuard(trio.abc.Instrument):
@@ -39,7 +39,7 @@ class PauseGuard(trio.abc.Instrument):
         self._machine = cluster.driver.machine
         self._thawed_at = -math.inf
         self._is_hooked = False
-        self._host_timer: TimerHandle | None = None
+        self._host_timer: asyncio.TimerHandle | None = None
         cluster.driver.on_needed = self._hook
 
     def check(self, now: float, lag: float) -> None:
@@ -77,10 +77,10 @@ class PauseGuard(trio.abc.Instrument):
         if (lag := now - self._manager.check_due_at) >= PAUSE_THRESHOLD:
             self.check(now, lag)
 
-    def _set_host_timer(self, loop: AbstractEventLoop) -> None:
+    def _set_host_timer(self, loop: asyncio.AbstractEventLoop) -> None:
         self._host_timer = loop.call_later(PAUSE_THRESHOLD, self._on_host_timer, loop, loop.time())
 
-    def _on_host_timer(self, loop: AbstractEventLoop, set_at: float) -> None:
+    def _on_host_timer(self, loop: asyncio.AbstractEventLoop, set_at: float) -> None:
         """Run before any task, since asyncio calls all due timers before the tasks they wake."""
         self._set_host_timer(loop)
         if loop.time() - set_at >= 2 * PAUSE_THRESHOLD:
