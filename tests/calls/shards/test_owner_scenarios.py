@@ -99,7 +99,7 @@ async def test_only_the_half_with_the_first_name_continues(autojump_clock):
 
 
 async def test_two_halves_both_cancel_when_they_meet_again(autojump_clock):
-    async with open_settled("ab") as cluster:
+    async with open_settled("ab", allow_minority=True) as cluster:
         cluster.network.split("a", "b")
         await trio.sleep(45)
         assert all(len(cluster.witness.owners(key)) == 2 for key in KEYS)
@@ -130,7 +130,8 @@ async def short_outage(cluster):
 
 
 async def short_freeze(cluster):
-    await cluster["a"].freeze(8)
+    # Together with the time since its last tick, this stays below `failure_timeout`.
+    await cluster["a"].freeze(6)
 
 
 async def blocked_loop(cluster):
