@@ -307,7 +307,7 @@ async def test_delayed_dials_get_their_full_time(autojump_clock, new):
 
 async def test_dials_are_delayed_again_after_the_join(autojump_clock, new):
     dial_times = []
-    async with open_barnacle(slow([]), new):
+    async with open_barnacle(slow([NEW]), new):
         await is_free(new)
     async with open_barnacle(epmd(MANY), hanging_dials(new, dial_times)):
         await trio.sleep(2)
@@ -405,7 +405,7 @@ async def test_call_does_not_overtake_own_singleton(autojump_clock, old, open_ne
 @pytest.mark.parametrize("owner", ["process", "job"])
 @pytest.mark.parametrize("lookup", ["whereis", "monitor", "just after the join"])
 async def test_lookup_does_not_overtake_own_name(autojump_clock, new, nursery, owner, lookup):
-    async with open_barnacle(slow([]), new), new.open_mailbox() as mailbox:
+    async with open_barnacle(slow([NEW]), new), new.open_mailbox() as mailbox:
         if owner == "job":
             nursery.start_soon(new.run_singleton, NAME, trio.sleep_forever)
         else:
@@ -638,7 +638,8 @@ async def test_closing_the_node_fails_waiting_operations(autojump_clock, network
 
 async def test_node_joins_once_with_all_its_first_barnacles(autojump_clock, new):
     assert await seconds_for(is_free, new) == 0
-    async with open_barnacle(slow([], 1), new), open_barnacle(slow([], 3), new, name="second"):
+    first, second = slow([NEW], 1), slow([NEW], 3)
+    async with open_barnacle(first, new), open_barnacle(second, new, name="second"):
         assert await seconds_for(is_free, new) == 3
     async with open_barnacle(hang, new):
         assert await seconds_for(is_free, new) == 0
@@ -646,7 +647,7 @@ async def test_node_joins_once_with_all_its_first_barnacles(autojump_clock, new)
 
 
 async def test_cancelled_operation_does_not_block_the_next(autojump_clock, new):
-    async with open_barnacle(slow([], 3), new):
+    async with open_barnacle(slow([NEW], 3), new):
         with trio.move_on_after(1):
             await is_free(new)
         assert await seconds_for(is_free, new) == 2

@@ -83,7 +83,8 @@ class PauseGuard(trio.abc.Instrument):
     def _on_host_timer(self, loop: asyncio.AbstractEventLoop, set_at: float) -> None:
         """Run before any task, since asyncio calls all due timers before the tasks they wake."""
         self._set_host_timer(loop)
-        if loop.time() - set_at >= 2 * PAUSE_THRESHOLD:
+        # Hurrying can cancel a nested block twice, which a short pause would not justify.
+        if loop.time() - set_at >= PAUSE_THRESHOLD + self._machine.local.failure_timeout / 2:
             self.after_io_wait(0)
             if any(claim.stage is Stage.LOST for claim in self._machine.claims):
                 run_ahead.get()()  # Trio tasks pass the cancellations on to the asyncio tasks.
