@@ -51,6 +51,8 @@ LARGE = {
     "three, split and freeze": (opening(THREE, "bac"), Budget(splits=1, freezes=1)),
     "two, many splits": (opening(TWO, "ba"), Budget(splits=3, heals=3, releases=1)),
     "two, heal and freeze": (opening(TWO, "ba"), Budget(splits=1, heals=1, freezes=1)),
+    "two, two freezes": (opening(TWO, "ba"), Budget(splits=1, freezes=2)),
+    "two, restart and freeze": (opening(TWO, "ba"), Budget(starts=1, exits=1, splits=1, freezes=1)),
     "two, registry": (opening(TWO + REGISTRY), Budget(starts=3, exits=1, stale_lists=1)),
     "four, exit": (opening(FOUR, "cabd"), Budget(splits=1, exits=1)),
     "three, one stopped": (A_IS_STOPPED, Budget(splits=1, heals=1, exits=1)),

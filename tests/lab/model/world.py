@@ -37,7 +37,7 @@ class Process(NamedTuple):
     code_ends_in: float | None = None  # under the lock; infinite until it is cancelled
     join_ends_in: float = 0.0
     frozen_for: float | None = None
-    thawed_after: float = 0.0  # the length of a pause that has just ended
+    thawed_after: float = 0.0  # the pauses since it last read all its sockets
     was_frozen: bool = False  # while it held the lock
     heard_of: frozenset = frozenset()  # from its peers
     to_meet: frozenset = frozenset()
@@ -188,7 +188,7 @@ class World:
                 code_ends_in=less(process.code_ends_in),
                 join_ends_in=less(process.join_ends_in),
                 frozen_for=min(process.frozen_for + seconds, MAX_PAUSE) if is_frozen else None,
-                thawed_after=0.0,
+                thawed_after=process.thawed_after if is_frozen else 0.0,
             )
             if not is_frozen:
                 self._step(node, "wait", seconds, self._hanging(node))
@@ -334,7 +334,8 @@ class World:
 
     def thaw(self, node):
         seconds = self.processes[node].frozen_for
-        self._set(node, frozen_for=None, thawed_after=seconds)
+        total = self.processes[node].thawed_after + seconds
+        self._set(node, frozen_for=None, thawed_after=min(total, LONG_PAUSE))
         self._step(node, "thaw", seconds)
         for peer in self.cluster.nodes:
             end = self.ends.get(node + peer)
