@@ -1,0 +1,169 @@
+"""The rules of ownership on whole nodes: ordinary days with one owner, and what each wait says."""
+
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import product
+
+import pytest
+import trio
+
+from barnacle_trio import PeerUnreachable, epmd, open_barnacle, peers_of
+from barnacle_trio._owners.rules.limits import ALONE_TIMEOUT
+
+A, B, C, D, E = (f"app@{host}" for host in "abcde")
+
+
+class Cluster:
+    """Nodes on separate hosts that compete for one lock."""
+
+    def __init__(self, network, nursery):
+        self.network = network
+        self.nodes = {}
+        self.owners = set()
+        self._nursery = nursery
+        self._scopes = {}
+
+    async def start(self, name, strategy=None, *, competes=True, **options):
+        async def run(task_status):
+            with trio.CancelScope() as self._scopes[name]:
+                async with AsyncExitStack() as stack:
+                    node = await stack.enter_async_context(self.network.open_node(name, **options))
+                    if strategy is not None:
+                        await stack.enter_async_context(open_barnacle(strategy, node))
+                    self.nodes[name] = node
+                    task_status.started(node)
+                    await (self._compete(node) if competes else trio.sleep_forever())
+
+        return await self._nursery.start(run)
+
+    async def _compete(self, node):
+        while True:
+            with suppress(PeerUnreachable):
+                async with node.lock("job"):
+                    assert not self.owners, f"{node.name} is a second owner"
+                    self.owners.add(node.name)
+                    try:
+                        await trio.sleep_forever()
+                    finally:
+                        self.owners.remove(node.name)
+
+    def stop(self, name):
+        self._scopes[name].cancel()
+
+    def split(self, side, rest):
+        for one, other in product(side, rest):
+            self.network.cut(one, other)
+
+    def reason(self, name):
+        return self.nodes[name].status().stopped.reason
+
+
+@pytest.fixture
+def open_cluster(network, autojump_clock):
+    @asynccontextmanager
+    async def open_cluster():
+        async with trio.open_nursery() as nursery:
+            yield Cluster(network, nursery)
+            nursery.cancel_scope.cancel()
+
+    return open_cluster
+
+
+def registry(names):
+    """Return a strategy that lists what ``names`` holds at that moment."""
+
+    async def find_nodes(_local):
+        return list(names)
+
+    return find_nodes
+
+
+async def test_cold_start_under_a_cached_empty_list_has_one_owner(open_cluster, caplog):
+    listed = []
+    async with open_cluster() as cluster:
+        for name in A, B, C:
+            await cluster.start(name, registry(listed))
+        await trio.sleep(30)
+        assert not cluster.owners
+        assert cluster.reason(A).endswith("when one connects, or else after 36 s")
+        assert "this node has just started" in caplog.text
+
+        listed += A, B, C
+        await trio.sleep(7)
+        assert len(cluster.owners) == 1
+
+
+async def test_first_node_of_several_hosts_owns_after_its_wait(open_cluster):
+    async with open_cluster() as cluster:
+        await cluster.start(A, epmd([A, B, C]))
+        await trio.sleep(ALONE_TIMEOUT - 1)
+        assert not cluster.owners
+        await trio.sleep(2)
+        assert cluster.owners == {A}
+
+
+@pytest.mark.parametrize(
+    ("name", "listed"), [(A, [A, "other@a"]), ("app@127.0.0.1", []), ("app@localhost", [B])]
+)
+async def test_single_host_owns_immediately(open_cluster, name, listed):
+    async with open_cluster() as cluster:
+        await cluster.start(name, registry(listed))
+        await trio.sleep(0.1)
+        assert cluster.owners == {name}
+
+
+async def test_node_with_a_new_cookie_waits_for_the_old_one(open_cluster):
+    async with open_cluster() as cluster:
+        await cluster.start(B, epmd([B]), cookie="old")
+        await cluster.start(A, epmd([A, B]), cookie="new")
+        await trio.sleep(600)
+        assert cluster.owners == {B}
+        assert "another cookie" in cluster.reason(A)
+
+        cluster.stop(B)
+        await trio.sleep(5)
+        assert cluster.owners == {A}
+
+
+async def test_callers_that_vanish_stop_no_worker(open_cluster):
+    async with open_cluster() as cluster:
+        for name in D, E:
+            await cluster.start(name, epmd([D, E]))
+        for name in A, B, C:
+            await cluster.start(name, epmd([D, E]), competes=False)
+        await trio.sleep(10)
+        [owner] = cluster.owners
+
+        cluster.split([A, B, C], [D, E])
+        await trio.sleep(600)
+        assert cluster.owners == {owner}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "remedy"),
+    [
+        (epmd, "when this node restarts with a list that omits them"),
+        (registry, "when discovery has omitted them for 60 s"),
+        (peers_of, "when this node restarts"),
+    ],
+)
+async def test_second_of_two_stops_with_the_remedy_of_its_strategy(open_cluster, strategy, remedy):
+    async with open_cluster() as cluster:
+        for name in A, B:
+            await cluster.start(name, strategy([A, B]))
+        await trio.sleep(10)
+
+        cluster.split([A], [B])
+        await trio.sleep(600)
+        assert cluster.owners == {A}
+        assert cluster.reason(B).endswith(f"that ends when they return, or {remedy}")
+
+
+async def test_allow_minority_lets_the_second_of_two_take_over(open_cluster):
+    async with open_cluster() as cluster:
+        await cluster.start(A, epmd([A, B]), competes=False)
+        await cluster.start(B, epmd([A, B]), allow_minority=True)
+        await trio.sleep(10)
+
+        cluster.split([A], [B])
+        await trio.sleep(600)
+        assert cluster.owners == {B}
