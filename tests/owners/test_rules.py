@@ -31,7 +31,9 @@ class Cluster:
                         await stack.enter_async_context(open_barnacle(strategy, node))
                     self.nodes[name] = node
                     task_status.started(node)
-                    await (self._compete(node) if competes else trio.sleep_forever())
+                    if competes:
+                        await self._compete(node)
+                    await trio.sleep_forever()
 
         return await self._nursery.start(run)
 
@@ -58,7 +60,7 @@ class Cluster:
 
 
 @pytest.fixture
-def open_cluster(network, autojump_clock):
+def open_cluster(network):
     @asynccontextmanager
     async def open_cluster():
         async with trio.open_nursery() as nursery:
@@ -77,7 +79,9 @@ def registry(names):
     return find_nodes
 
 
-async def test_cold_start_under_a_cached_empty_list_has_one_owner(open_cluster, caplog):
+async def test_cold_start_under_a_cached_empty_list_has_one_owner(
+    autojump_clock, open_cluster, caplog
+):
     listed = []
     async with open_cluster() as cluster:
         for name in A, B, C:
@@ -92,7 +96,7 @@ async def test_cold_start_under_a_cached_empty_list_has_one_owner(open_cluster, 
         assert len(cluster.owners) == 1
 
 
-async def test_first_node_of_several_hosts_owns_after_its_wait(open_cluster):
+async def test_first_node_of_several_hosts_owns_after_its_wait(autojump_clock, open_cluster):
     async with open_cluster() as cluster:
         await cluster.start(A, epmd([A, B, C]))
         await trio.sleep(ALONE_TIMEOUT - 1)
@@ -104,14 +108,14 @@ async def test_first_node_of_several_hosts_owns_after_its_wait(open_cluster):
 @pytest.mark.parametrize(
     ("name", "listed"), [(A, [A, "other@a"]), ("app@127.0.0.1", []), ("app@localhost", [B])]
 )
-async def test_single_host_owns_immediately(open_cluster, name, listed):
+async def test_single_host_owns_immediately(autojump_clock, open_cluster, name, listed):
     async with open_cluster() as cluster:
         await cluster.start(name, registry(listed))
         await trio.sleep(0.1)
         assert cluster.owners == {name}
 
 
-async def test_node_with_a_new_cookie_waits_for_the_old_one(open_cluster):
+async def test_node_with_a_new_cookie_waits_for_the_old_one(autojump_clock, open_cluster):
     async with open_cluster() as cluster:
         await cluster.start(B, epmd([B]), cookie="old")
         await cluster.start(A, epmd([A, B]), cookie="new")
@@ -124,7 +128,7 @@ async def test_node_with_a_new_cookie_waits_for_the_old_one(open_cluster):
         assert cluster.owners == {A}
 
 
-async def test_callers_that_vanish_stop_no_worker(open_cluster):
+async def test_callers_that_vanish_stop_no_worker(autojump_clock, open_cluster):
     async with open_cluster() as cluster:
         for name in D, E:
             await cluster.start(name, epmd([D, E]))
@@ -146,7 +150,9 @@ async def test_callers_that_vanish_stop_no_worker(open_cluster):
         (peers_of, "when this node restarts"),
     ],
 )
-async def test_second_of_two_stops_with_the_remedy_of_its_strategy(open_cluster, strategy, remedy):
+async def test_second_of_two_stops_with_the_remedy_of_its_strategy(
+    autojump_clock, open_cluster, strategy, remedy
+):
     async with open_cluster() as cluster:
         for name in A, B:
             await cluster.start(name, strategy([A, B]))
@@ -158,7 +164,7 @@ async def test_second_of_two_stops_with_the_remedy_of_its_strategy(open_cluster,
         assert cluster.reason(B).endswith(f"that ends when they return, or {remedy}")
 
 
-async def test_allow_minority_lets_the_second_of_two_take_over(open_cluster):
+async def test_allow_minority_lets_the_second_of_two_take_over(autojump_clock, open_cluster):
     async with open_cluster() as cluster:
         await cluster.start(A, epmd([A, B]), competes=False)
         await cluster.start(B, epmd([A, B]), allow_minority=True)
