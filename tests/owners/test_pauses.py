@@ -69,6 +69,21 @@ async def test_short_pause_in_a_split_gives_no_second_owner(autojump_clock, paus
         assert "a" not in owners(cluster)
 
 
+@pytest.mark.parametrize("phase", [0, 1, 2])
+@pytest.mark.parametrize("seconds", [6, 9.5])
+async def test_split_at_the_end_of_a_short_freeze_gives_no_second_owner(
+    autojump_clock, seconds, phase
+):
+    async with open_cluster() as cluster:
+        await trio.sleep(phase)
+        cluster.nursery.start_soon(cluster["a"].freeze, seconds)
+        await trio.sleep(min(seconds, 7) - 0.1)
+        cluster.network.split("a", "bc")
+        # The peers may have last heard of it 3 s before the freeze, and free its grants 20 s later.
+        await trio.sleep(15 - min(seconds, 7))
+        assert "a" not in owners(cluster)
+
+
 async def test_connection_that_closed_during_a_long_block_has_no_time_to_return(autojump_clock):
     async with open_cluster() as cluster:
         cluster.nursery.start_soon(cluster["a"].block, 12)

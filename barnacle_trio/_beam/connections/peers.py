@@ -483,19 +483,29 @@ class ConnectionManager:
         lag = max(0.0, now - self.check_due_at)
         return self._default_timeouts.interval + self._last_check_lag + lag
 
-    def drop_unreachable_peers(self, seconds_since_thaw: float) -> None:
+    def drop_unreachable_peers(
+        self, seconds_since_thaw: float, freeze: tuple[float, float]
+    ) -> None:
         """Disconnect the peers whose hosts have sent nothing for too long, counting pauses too.
 
         The failure detector leaves pauses out, and takes the data that has waited in a socket for
         new. Only the kernel knows when that data has arrived.
+
+        ``freeze`` is when this process was last unable to send. A peer counts from its start, so a
+        packet that has arrived during it shows no more than one that arrived before it.
         """
         now = trio.current_time()
+        frozen_at, resumed_at = freeze
         since_pause = 0.0 if self.was_paused(now) else now - self._last_late_check_at
         for connection in self.peers.remote():
             limit = connection.detector.contact_limit
             if since_pause < limit <= seconds_since_thaw:
                 seconds = seconds_since_packet(connection.stream)
-                if seconds is not None and seconds >= limit:
+                if seconds is None:
+                    continue
+                if frozen_at < now - seconds < resumed_at:
+                    seconds = now - frozen_at
+                if seconds >= limit:
                     self._drop_silent(connection, seconds)
 
     def _drop_silent(self, connection: Connection, seconds: float) -> None:

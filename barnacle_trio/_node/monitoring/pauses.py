@@ -38,6 +38,7 @@ class PauseGuard(trio.abc.Instrument):
         self._cluster = cluster
         self._machine = cluster.driver.machine
         self._thawed_at = -math.inf
+        self._short_freeze = (-math.inf, -math.inf)  # when the last one began and ended
         self._is_hooked = False
         self._host_timer: asyncio.TimerHandle | None = None
         cluster.driver.on_needed = self._hook
@@ -48,10 +49,12 @@ class PauseGuard(trio.abc.Instrument):
         if frozen_for > self._machine.local.failure_timeout:
             # That ends all locks. The peers get a new timeout, as they may have been frozen too.
             self._thawed_at = now
+        elif frozen_for >= PAUSE_THRESHOLD:
+            self._short_freeze = (now - frozen_for, now)
 
         # Adding a hook takes too long to do it for each lock, so it stays until this check.
         if self._machine.is_wanted:
-            self._manager.drop_unreachable_peers(now - self._thawed_at)
+            self._manager.drop_unreachable_peers(now - self._thawed_at, self._short_freeze)
         else:
             self.unhook()
         self._cluster.check(frozen_for)
