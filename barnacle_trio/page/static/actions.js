@@ -22,9 +22,9 @@ export async function ownMessage(response) {
   return response.headers.has("Barnacle-Page") ? (await response.text()).trim() : "";
 }
 
-function showResult(text, {isAboutOutage = false} = {}) {
+function showResult(text, {isAboutOutage = false, isAboutRefresh = false} = {}) {
   $("action-result").textContent = text;
-  result = {shownAt: performance.now(), state: null, isAboutOutage};
+  result = {shownAt: performance.now(), state: null, isAboutOutage, isAboutRefresh};
 }
 
 /** Remove the result of an action once it no longer describes the node. */
@@ -32,7 +32,9 @@ function expireResult() {
   if (isActionInFlight || snapshot.requestedAt < result.shownAt) return;
   const state = JSON.stringify([snapshot.barnacles.map(({state}) => state), snapshot.actions]);
   result.state ??= state;
-  if (state !== result.state) showResult("");
+  // A refresh ends a pause, so this is a newer one, even if no snapshot has come in between.
+  const isPausedAgain = result.isAboutRefresh && snapshot.actions.includes("resume");
+  if (state !== result.state || isPausedAgain) showResult("");
 }
 
 /** Warn in the dialogs if no other connected worker would take over a function or shards. */
@@ -71,7 +73,7 @@ async function sendAction(action, parameters = {}) {
 
   if (!message) showResult(`No response from ${target.node} after ${formatDuration((performance.now() - sentAt) / 1000)}.`);
   // The banners and the headline show the effects of the other actions. Unlike a message, they follow the node's state.
-  else if (!response.ok || action === "look") showResult(message);
+  else if (!response.ok || action === "look") showResult(message, {isAboutRefresh: response.ok});
   isActionInFlight = false;
   updateButtons();
 }
