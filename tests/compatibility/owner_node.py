@@ -162,6 +162,8 @@ class Commands:
 
 async def main():
     options = {ROLE: True, "allow_cordon": True, "failure_timeout": FAILURE_TIMEOUT}
+    # A hidden node would otherwise stop when it disconnects its only peer.
+    options["allow_minority"] = "hidden" in options
     async with open_node(NAME, cookie=COOKIE, **options) as node, trio.open_nursery() as nursery:
         commands = Commands(node, nursery)
         print(json.dumps(barnacle_trio.__file__))

@@ -52,8 +52,7 @@ async def test_single_replica_is_replaced(autojump_clock, network, nursery, kind
     ):
         nursery.start_soon(own, old, kind, partial(job, "old"))
         await trio.sleep(1)
-        async with open_barnacle(ScriptedStrategy(first_round, [OLD]), new) as barnacle:
-            await expression("barnacle.wait_for_nodes", barnacle=barnacle, n=1)
+        async with open_barnacle(ScriptedStrategy(first_round, [OLD]), new):
             nursery.start_soon(own, new, kind, partial(job, "new"))
             await old.drain()
             await trio.sleep(15)

@@ -143,13 +143,17 @@ async def test_failed_order_is_retried_only_while_open(instances, orders, capsys
     assert orders.runs == [1, 1]
 
 
-async def test_poll_that_hangs_does_not_delay_the_drain(instances, orders, capsys, autojump_clock):
+async def test_owner_leaves_only_when_its_hung_poll_has_ended(
+    instances, orders, capsys, autojump_clock
+):
     owner, standby, _ = await instances.start(capsys)
     orders.poll_seconds = 30
     await trio.sleep(1)
 
     instances.terminate(owner)
     await trio.sleep(10)
+    assert instances.nodes[owner].name in instances.nodes[standby].nodes.value
+    await trio.sleep(21)
     assert instances.nodes[owner].name not in instances.nodes[standby].nodes.value
 
 

@@ -1,7 +1,5 @@
 """Connects a node to its `Machine`: events and the time go in, and effects come out."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random
