@@ -110,7 +110,7 @@ async def check_sends_around_the_goodbye(method):
         await a.connect(B)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_sending)
-            await a.drain(0.01)
+            await a.drain(0.3)  # A busy machine must not use it up before the first send.
         assert len(box) >= sent > 0  # The message that raised may have arrived.
 
 
