@@ -146,7 +146,7 @@ class Dispatcher:
         self.backlog.add(job)
 
     def cancel(self, job: PendingJob) -> None:
-        """Drop a job, whatever its state. Its owner gets no result."""
+        """Drop a job, whatever its state. Its listener gets no result."""
         worker = job.worker
         if worker is not None:
             if not (job.has_answered or worker.is_suspect):  # Many at once count as one.
@@ -198,7 +198,7 @@ class Dispatcher:
         if not worker.has_queue:
             self._plain_call_seconds.add(now - job.sent_at)
         self._on_job_end(job, False)
-        job.owner.job_done(job, Job(job.argument, value, None, worker.node), size)
+        job.listener.job_done(job, Job(job.argument, value, None, worker.node), size)
 
     def failed(self, worker: WorkerLink, attempt: int, error: Exception, now: float) -> None:
         """Retry or fail a job whose function raised an exception or took too long."""
@@ -521,7 +521,7 @@ class Dispatcher:
         if job.policy.timeout < math.inf:
             deadline = now + job.policy.timeout
             job.timer = self._timers.add(deadline, partial(self._time_out, job, worker, deadline))
-        job.owner.job_sent(job)
+        job.listener.job_sent(job)
 
     def _end_attempt(self, worker: WorkerLink, attempt: int) -> PendingJob | None:
         """Remove the job with this attempt number from ``worker``'s jobs, and return it.
@@ -564,12 +564,12 @@ class Dispatcher:
 
     def _give_up(self, job: PendingJob, worker: WorkerLink, error: Exception) -> None:
         self._on_job_end(job, False)
-        job.owner.job_done(job, Job(job.argument, error=error, node=worker.node), 0)
+        job.listener.job_done(job, Job(job.argument, error=error, node=worker.node), 0)
 
     def _abandon(self, job: PendingJob, error: Exception) -> None:
         self.backlog.abandoned += 1
         self._on_job_end(job, True)
-        job.owner.job_done(job, Job(job.argument, error=error), 0)
+        job.listener.job_done(job, Job(job.argument, error=error), 0)
 
     def _time_out(self, job: PendingJob, worker: WorkerLink, now: float) -> None:
         self._cancel_attempt(worker, job.attempt)

@@ -49,15 +49,15 @@ class _LosslessInbox(Inbox):
 
 
 class Endpoint:
-    """The Erlang process through which a submitter or a worker (the "owner") exchanges messages.
+    """The Erlang process through which a submitter or a worker (its "user") exchanges messages.
 
-    The owner handles all messages synchronously, in the ``step`` callback that it passes to `run`.
-    That callback may run outside the owner's task; see `Soon`.
+    The user handles all messages synchronously, in the ``step`` callback that it passes to `run`.
+    That callback may run outside the user's task; see `Soon`.
 
-    Sending never waits, and never calls back into the owner.
+    Sending never waits, and never calls back into the user.
 
     Attributes:
-      messages: those that have arrived, in order. The owner removes them.
+      messages: those that have arrived, in order. The user removes them.
     """
 
     def __init__(self, processes: Processes, nursery: trio.Nursery, name: str | None) -> None:

@@ -22,11 +22,11 @@ class RetryPolicy(NamedTuple):
     retries_after_loss: int = 9
 
 
-class JobOwner(Protocol):
+class JobListener(Protocol):
     """Is notified about the jobs that it has submitted. No method may call into the dispatcher."""
 
     def job_sent(self, job: PendingJob) -> None:
-        """Called when one of this owner's jobs has been sent to a worker."""
+        """Called when one of this listener's jobs has been sent to a worker."""
 
     def job_done(self, job: PendingJob, result: Job, size: int) -> None:
         """Receive the final result of a job. ``size`` is the result's encoded size in bytes."""
@@ -36,7 +36,7 @@ class JobOwner(Protocol):
 class PendingJob:
     """A submitter's record of a job that is waiting, or that is at a worker."""
 
-    owner: JobOwner
+    listener: JobListener
     lane: object  # The job's lane in the `Backlog`.
     argument: Any
     payload: Payload  # The encoded argument.
@@ -46,7 +46,7 @@ class PendingJob:
     result_layout: Layout = None  # For `decode_payload`.
     parent: FunctionCall | None = None  # The running call that waits for this one.
     backpressure: Backpressure | None = None  # That of the parent's function.
-    deadline: float = math.inf  # When the result will be too late for its owner.
+    deadline: float = math.inf  # When the result will be too late for its listener.
 
     queued_at: float = 0.0
     failures: int = 0

@@ -131,7 +131,7 @@ class PlainCalls:
 
 @dataclass(eq=False, slots=True)
 class _Caller:
-    """The sender of one gen_server call. As the job's `RequestOwner`, it gets the outcome."""
+    """The sender of one gen_server call. As the job's `Sender`, it gets the outcome."""
 
     calls: PlainCalls
     pid: Pid

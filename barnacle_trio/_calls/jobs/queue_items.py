@@ -21,7 +21,7 @@ class Reservation:
     """A submitter's position in the worker's queue, with the number of its waiting jobs."""
 
     lane: Lane
-    owner: Any
+    session: Any
     demand: int = 0  # The number of the submitter's ready jobs that no grant covers yet.
     grants: dict[int, Grant] = field(default_factory=dict)  # Unanswered, by `Grant.number`.
     deadline: float = math.inf  # The latest deadline of the submitter's waiting jobs.
@@ -52,10 +52,10 @@ class Grant:
 
 @dataclass(eq=False, slots=True)
 class JobRequest:
-    """A job that a worker has received. Its result goes to ``owner``, which knows it by ``key``."""
+    """A job that a worker has received. Its ``sender`` gets the result, and knows it by ``key``."""
 
     lane: Lane
-    owner: Any
+    sender: Any
     key: Any
     argument: Any
     size: int

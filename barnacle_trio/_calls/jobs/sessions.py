@@ -135,7 +135,7 @@ class Sessions:
 
 
 class SubmitterSession:
-    """A worker's state for one submitter. It is the `RequestOwner` of the submitter's jobs."""
+    """A worker's state for one submitter. It is the `Sender` of the submitter's jobs."""
 
     def __init__(
         self, sessions: Sessions, pid: Pid, node: NodeName, options: dict[Any, Any], now: float

@@ -35,7 +35,7 @@ from .backpressure import current_backpressure
 from .dispatcher import Dispatcher, process_down
 from .endpoint import Endpoint
 from .job import Job
-from .pending import JobOwner, PendingJob, ReceivedGrant, RetryPolicy, WorkerLink
+from .pending import JobListener, PendingJob, ReceivedGrant, RetryPolicy, WorkerLink
 from .protocol import BacklogReport, Level
 from .slots import enclosing_job, slot_released
 from .timers import Timers
@@ -218,13 +218,13 @@ class Submitter:
         return caller.result
 
     def create_job(
-        self, owner: JobOwner, lane: object, argument: Any, policy: RetryPolicy
+        self, listener: JobListener, lane: object, argument: Any, policy: RetryPolicy
     ) -> PendingJob:
         """Create a job. Its argument is encoded now, so the caller may change it afterwards."""
         if self._is_closed:
             raise trio.ClosedResourceError("this node was closed")
         payload = protocol.encode_payload(argument, self._limits)
-        job = PendingJob(owner, lane, argument, payload, policy)
+        job = PendingJob(listener, lane, argument, payload, policy)
         if self._level is not Level.TOP:
             job.backpressure = current_backpressure.get()
             if self._declaration is not None:
@@ -293,7 +293,7 @@ class Submitter:
             self._is_closed = True
             for job in self._dispatcher.cancel_all():
                 error = trio.ClosedResourceError("this node was closed")
-                job.owner.job_done(job, Job(job.argument, error=error), 0)
+                job.listener.job_done(job, Job(job.argument, error=error), 0)
             self._update_counters()
             self._endpoint.close(NORMAL)
 

@@ -145,7 +145,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
             await trio.sleep(RESTART_DELAY)
 
 
-class RequestOwner(Protocol):
+class Sender(Protocol):
     """Where the outcome of a job goes: to a `SubmitterSession`, or to a gen_server caller."""
 
     def finish(
@@ -450,21 +450,21 @@ class JobWorker:
         return self._endpoint.is_congested(node)
 
     def send_grant(self, grant: Grant) -> None:
-        session: SubmitterSession = grant.reservation.owner
+        session: SubmitterSession = grant.reservation.session
         target_bytes = self._limits.max_bytes
         if self._options.batch == 1:
             target_bytes = min(target_bytes, grant.reservation.grant_size.target_bytes)
         session.send_grant(grant, target_bytes)
 
     def refuse(self, requests: list[JobRequest]) -> None:
-        by_owner: dict[RequestOwner, list[JobRequest]] = {}
+        by_sender: dict[Sender, list[JobRequest]] = {}
         for request in requests:
             if not request.is_cancelled:
                 request.is_cancelled = True
-                by_owner.setdefault(request.owner, []).append(request)
+                by_sender.setdefault(request.sender, []).append(request)
 
-        for owner, owned in by_owner.items():
-            owner.give_back(owned)
+        for sender, sent in by_sender.items():
+            sender.give_back(sent)
 
     def start_turn(self, turn: Turn) -> None:
         self._turns[turn] = RunningTurn(turn, self._turn_setup)
@@ -495,8 +495,8 @@ class JobWorker:
             status, payload = self._describe_failure(result)
 
         if not request.is_cancelled:
-            owner: RequestOwner = request.owner
-            owner.finish(request, status, payload, result if status is ERROR else None)
+            sender: Sender = request.sender
+            sender.finish(request, status, payload, result if status is ERROR else None)
         # After the last job of a turn, the submitters need not wait for the bookkeeping.
         turn = request.turn
         if turn is not None and request is turn.requests[-1] and not self._is_stopped:

@@ -176,7 +176,7 @@ class CallToAll:
                 return
 
             for name in cover.masks:
-                self._start_call(name, {PIN: cover.ticket})
+                self._start_call(name, {PIN: cover.pin_id})
             while self._running:
                 await self._wait_for_change()
                 self._enforce_timeouts()

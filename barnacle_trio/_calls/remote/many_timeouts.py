@@ -89,7 +89,7 @@ class BlockTimeouts:
                 self._submitter.cancel(job)
                 error = self._directory.timeout_error(self._definition, self._options)
                 self._caller.add_cause(error, self._definition, job.shape)
-                job.owner.job_done(job, Job(job.argument, error=error), 0)
+                job.listener.job_done(job, Job(job.argument, error=error), 0)
             await trio.sleep_until(next_deadline)
 
     async def _shed_calls(self) -> None:

@@ -20,10 +20,10 @@ from barnacle_trio._calls.host import NodeParts
 from barnacle_trio.etf import Atom
 from .keys import SHARD_COUNT
 
-# ``{pin, Ticket, Shards, Depth}`` is a call whose reply has one bit for each pinned shard.
-# The key ``pin`` of a function's request has the same ticket.
+# ``{pin, Id, Shards, Depth}`` is a call whose reply has one bit for each pinned shard.
+# The key ``pin`` of a function's request has the same id.
 PIN: Final = Atom("pin")
-RELEASE: Final = Atom("release")  # ``{release, Ticket}`` is a plain message.
+RELEASE: Final = Atom("release")  # ``{release, Id}`` is a plain message.
 MASK_BYTES: Final = SHARD_COUNT // 8
 
 # All durations are in seconds. Each doubles with each attempt, from the first value to the second.
@@ -44,7 +44,7 @@ class Cover:
     """The pins of one call. `release` must be called in the end. `Pin` explains ``depth``.
 
     Attributes:
-      ticket: identifies the pins of the last attempt.
+      pin_id: identifies the pins of the last attempt.
       masks: the shards that each worker has pinned in that attempt, as the bits of an integer.
     """
 
@@ -57,12 +57,12 @@ class Cover:
         self._asked: set[NodeName] = set()
         self._reply_timeout = MIN_REPLY_TIMEOUT
         self._retry_delay = MIN_RETRY_DELAY
-        self.ticket = host.processes.identifiers.make_reference()
+        self.pin_id = host.processes.identifiers.make_reference()
         self.masks: dict[NodeName, int] = {}
 
     async def try_to_pin(self, workers: Collection[NodeName]) -> bool:
         """Ask the workers for pins. Unless they cover each shard once, release them, and pause."""
-        self.ticket = self._host.processes.identifiers.make_reference()
+        self.pin_id = self._host.processes.identifiers.make_reference()
         masks: dict[NodeName, int] = {}
         with trio.move_on_after(self._reply_timeout) as scope:
             async with trio.open_nursery() as nursery:
@@ -81,7 +81,7 @@ class Cover:
 
     def release(self) -> None:
         """Release all pins. A worker releases its own as soon as the function has ended there."""
-        message = control.RegSend(self._pid, self._service, (RELEASE, self.ticket))
+        message = control.RegSend(self._pid, self._service, (RELEASE, self.pin_id))
         while self._asked:
             self._host.processes.emit(self._asked.pop(), message)
 
@@ -98,7 +98,7 @@ class Cover:
 
     async def _pin(self, name: NodeName, masks: dict[NodeName, int]) -> None:
         self._asked.add(name)
-        request = (PIN, self.ticket, self._shards, self._depth)
+        request = (PIN, self.pin_id, self._shards, self._depth)
         with suppress(ProcessDown, ConnectError, trio.ClosedResourceError):
             reply = await self._host.messaging.call((self._service, name), request)
             if type(reply) is bytes and len(reply) == MASK_BYTES and any(reply):

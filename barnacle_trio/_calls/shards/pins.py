@@ -40,7 +40,7 @@ class _Entry:
 
 
 class Pins:
-    """The pins that callers of one function hold on this node, by their tickets.
+    """The pins that callers of one function hold on this node, by their ids.
 
     A pin ends with the call that uses it, or when its caller releases it or disconnects. A shard
     breaks the pins that hold up its hand-over for too long, which fails their calls.
@@ -64,8 +64,8 @@ class Pins:
         finally:
             unsubscribe()
             del self._processes.services[self._service]
-            for ticket in tuple(self._entries):
-                self.end(ticket)
+            for pin_id in tuple(self._entries):
+                self.end(pin_id)
 
     def create_worker(self, *args: Any) -> JobWorker:
         """Create the function's worker, from the arguments of `JobWorker`."""
@@ -101,25 +101,25 @@ class Pins:
                 "these keys: use run_all(), or name a node, as with `barnacle call --node`"
             )
 
-        if (ticket := _ticket_of(request)) is None:  # The caller has chosen this node itself.
+        if (pin_id := _pin_id_of(request)) is None:  # The caller has chosen this node itself.
             yield
-        elif (entry := self._entries.get(ticket)) is None:
+        elif (entry := self._entries.get(pin_id)) is None:
             raise self._broken_error(None)
         else:
             pass_on(request, b"pin")  # A hand-over waits for this call, so it admits nested ones.
             with entry.pin.shown():
                 yield
 
-    def end(self, ticket: Reference | None) -> None:
+    def end(self, pin_id: Reference | None) -> None:
         """Start no more calls under a pin, and release it once its code has ended."""
-        if ticket in self._entries:
-            self._ended[ticket] = self._entries.pop(ticket).pin
+        if pin_id in self._entries:
+            self._ended[pin_id] = self._entries.pop(pin_id).pin
             self.release_idle()
 
     def release_idle(self) -> None:
-        in_use = set() if self._worker is None else self._worker.running_tickets()
-        for ticket in self._ended.keys() - in_use:
-            self._ended.pop(ticket).release()
+        in_use = set() if self._worker is None else self._worker.running_pins()
+        for pin_id in self._ended.keys() - in_use:
+            self._ended.pop(pin_id).release()
 
     def _on_message(self, peer: NodeName, message: Any) -> None:
         match message:
@@ -127,34 +127,34 @@ class Pins:
                 if caller.node.name == peer:
                     mask = _encode_mask(self._pin(peer, request))
                     self._processes.emit(peer, reply_to(caller, caller, reference, mask))
-            case (tag, Reference() as ticket) if tag is RELEASE and ticket.node.name == peer:
-                self.end(ticket)
+            case (tag, Reference() as pin_id) if tag is RELEASE and pin_id.node.name == peer:
+                self.end(pin_id)
 
     def _pin(self, peer: NodeName, request: Any) -> frozenset[int]:
         """Handle a request for a pin, and return the pinned shards."""
         match request:
-            case (tag, Reference() as ticket, bytes(shards), int(depth)) if (
+            case (tag, Reference() as pin_id, bytes(shards), int(depth)) if (
                 tag is PIN
                 and shards == self._owner.shards.name.encode()
-                and ticket not in self._entries
-                and ticket not in self._ended
+                and pin_id not in self._entries
+                and pin_id not in self._ended
                 and len(self._entries) < MAX_PINS
             ):
-                pin = self._owner.pin(depth, partial(self._on_broken, ticket))
-                self._entries[ticket] = _Entry(pin, peer)
+                pin = self._owner.pin(depth, partial(self._on_broken, pin_id))
+                self._entries[pin_id] = _Entry(pin, peer)
                 return pin.shards
         return frozenset()
 
-    def _on_broken(self, ticket: Reference, reason: Atom) -> None:
+    def _on_broken(self, pin_id: Reference, reason: Atom) -> None:
         if self._worker is not None:
-            self._worker.fail_calls(ticket, Failure.capture(self._broken_error(reason)))
-        self.end(ticket)
+            self._worker.fail_calls(pin_id, Failure.capture(self._broken_error(reason)))
+        self.end(pin_id)
 
     def _on_peer_change(self, change: PeerChange) -> None:
         if isinstance(change, PeerDown):
-            for ticket, entry in tuple(self._entries.items()):
+            for pin_id, entry in tuple(self._entries.items()):
                 if entry.peer == change.node:
-                    self.end(ticket)
+                    self.end(pin_id)
 
     def _broken_error(self, reason: Atom | None) -> RuntimeError:
         name = self._owner.shards.name
@@ -184,27 +184,27 @@ class _CoveringWorker(JobWorker):
         super().__init__(*args)
         self._pins = pins
 
-    def running_tickets(self) -> set[Reference | None]:
-        return {_ticket_of(request.argument) for turn in self._turns for request in turn.requests}
+    def running_pins(self) -> set[Reference | None]:
+        return {_pin_id_of(request.argument) for turn in self._turns for request in turn.requests}
 
-    def fail_calls(self, ticket: Reference, failure: Failure) -> None:
+    def fail_calls(self, pin_id: Reference, failure: Failure) -> None:
         for session in self._sessions:
             for request in tuple(session.requests.values()):
-                if _ticket_of(request.argument) == ticket:
+                if _pin_id_of(request.argument) == pin_id:
                     session.finish(request, *self._describe_failure(failure), failure)
                     self._cancel(request)
         self.wake()
 
     def start_turn(self, turn: Turn) -> None:
         for request in turn.requests:
-            is_for_any = type(request.owner) is SubmitterSession and not request.lane.is_pinned
+            is_for_any = type(request.sender) is SubmitterSession and not request.lane.is_pinned
             if is_for_any and type(request.argument) is dict:
                 request.argument[_FOR_ANY_WORKER] = True
         super().start_turn(turn)
 
     def job_ended(self, request: JobRequest, result: Any, call: RunningCall, now: float) -> None:
         super().job_ended(request, result, call, now)
-        self._pins.end(_ticket_of(request.argument))
+        self._pins.end(_pin_id_of(request.argument))
 
     def turn_ended(self, turn: Turn, completed: int, now: float) -> None:
         super().turn_ended(turn, completed, now)
@@ -216,6 +216,6 @@ def _encode_mask(shards: frozenset[int]) -> bytes:
     return sum(1 << shard for shard in shards).to_bytes(MASK_BYTES)
 
 
-def _ticket_of(request: Any) -> Reference | None:
-    ticket = request.get(PIN) if type(request) is dict else None
-    return ticket if type(ticket) is Reference else None
+def _pin_id_of(request: Any) -> Reference | None:
+    pin_id = request.get(PIN) if type(request) is dict else None
+    return pin_id if type(pin_id) is Reference else None

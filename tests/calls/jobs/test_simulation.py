@@ -103,13 +103,13 @@ class SimulatedWorker:
 
     def send_grant(self, grant):
         received = ReceivedGrant(grant.number, grant.max_jobs, SHARED_MESSAGE_BYTES, 10**9)
-        submitter = grant.reservation.owner
+        submitter = grant.reservation.session
         self.reply(submitter, lambda link: submitter.dispatcher.granted(link, received))
 
     def refuse(self, requests):
         for request in requests:
-            returned = request.owner.dispatcher.returned
-            self.reply(request.owner, lambda link, f=returned, key=request.key: f(link, [key]))
+            returned = request.sender.dispatcher.returned
+            self.reply(request.sender, lambda link, f=returned, key=request.key: f(link, [key]))
 
     def start_turn(self, turn):
         if self.batch > 1:
@@ -133,7 +133,7 @@ class SimulatedWorker:
 
     def _end(self, turn, call, completed):
         for request in call:
-            self.reply(request.owner, lambda link, request=request: self._report(link, request))
+            self.reply(request.sender, lambda link, request=request: self._report(link, request))
 
         if self.turns[turn]:
             self._start_call(turn, completed)
@@ -142,8 +142,8 @@ class SimulatedWorker:
             self.scheduler.finish(turn, completed, self.world.now)
 
     def _report(self, link, request):
-        request.owner.dispatcher.roster.set_capacity(link, self.scheduler.capacity)
-        request.owner.dispatcher.succeeded(link, request.key, request.argument, 1, self.world.now)
+        request.sender.dispatcher.roster.set_capacity(link, self.scheduler.capacity)
+        request.sender.dispatcher.succeeded(link, request.key, request.argument, 1, self.world.now)
 
 
 class SimulatedSubmitter:
@@ -215,12 +215,12 @@ def test_every_job_runs_exactly_once(seed, monkeypatch):
         payload = bytes(LARGE if rng.random() < 0.1 else 10)
         job = PendingJob(submitter, rng.randrange(2), number, payload, RetryPolicy())
         time = rng.choice(bursts)
-        world.at(time, submitter, lambda job=job: job.owner.dispatcher.add(job, world.now))
+        world.at(time, submitter, lambda job=job: job.listener.dispatcher.add(job, world.now))
 
         if rng.random() < 0.1:
             cancelled.add(number)
             time += rng.expovariate(100)
-            world.at(time, submitter, lambda job=job: job.owner.dispatcher.cancel(job))
+            world.at(time, submitter, lambda job=job: job.listener.dispatcher.cancel(job))
 
     world.run()
 
