@@ -120,6 +120,12 @@ def function_name(function: object) -> str:
     return printable(str(getattr(function, "__qualname__", type(function).__qualname__)))
 
 
+def full_name(function: object) -> str:
+    """Like `function_name`, with the function's module, which tells programs apart."""
+    module = getattr(_unwrap_partial(function), "__module__", None)
+    return printable(f"{module}.{function_name(function)}")
+
+
 def redacted_repr(value: object) -> str:
     """Like `safe_repr`, for a value that was given as a function, a handler or a transport.
 

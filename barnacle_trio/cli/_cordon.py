@@ -45,8 +45,8 @@ async def cordon(
         await console.write(f"{node} is cordoned, and its work has ended or moved")
         return console.OK
     await console.write(
-        f"{node} still has work, or was uncordoned: see its log, or run this command again to wait "
-        "for longer"
+        f"{node} still has work, had to cancel the code of a key, or was uncordoned: see its log, "
+        "or run this command again to wait for longer"
     )
     return console.PARTIAL
 

@@ -3,7 +3,7 @@
 import itertools
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, Protocol
 
@@ -181,6 +181,13 @@ class Dispatcher:
             self._abandon(job, error)
 
     # -- workers ----------------------------------------------------------------------------------
+
+    def opened(
+        self, worker: WorkerLink, capacity: int, fit: Callable[[Hashable], bool] | None
+    ) -> None:
+        """Record a worker's version of the function; see `WorkerLink.fit`."""
+        self.roster.set_capacity(worker, capacity)
+        worker.fit = fit
 
     def granted(self, worker: WorkerLink, grant: ReceivedGrant) -> None:
         """Record a worker's request for jobs. The next `dispatch` answers it."""

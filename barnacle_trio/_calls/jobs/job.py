@@ -14,7 +14,7 @@ Result = TypeVar("Result", default=Any)
 class JobTimeoutError(trio.TooSlowError, TimeoutError):
     """An attempt at a job, or a call of a remote function, took longer than its ``timeout``.
 
-    The function may have run, and a plain function may still be running.
+    The function may have run. A plain function, or one with ``shards``, may still be running.
     """
 
     _without_cause: str | None = None  # The message, before `with_cause` first extended it.
@@ -22,6 +22,8 @@ class JobTimeoutError(trio.TooSlowError, TimeoutError):
 
 class Overloaded(JobTimeoutError):
     """No worker has taken a call or a stream within its ``start_timeout``.
+
+    A nested call by key also gets this if calls wait for each other's keys in a circle.
 
     The function has not run, and will not. So it is safe to repeat the call, or to answer a web
     request with the status 503.

@@ -43,6 +43,7 @@ class PendingJob:
     policy: RetryPolicy
     # Which arguments a call passes. Jobs with equal shapes can run on the same workers.
     shape: Hashable = None
+    address: Any = None  # The `Address` of a call by key.
     result_layout: Layout = None  # For `decode_payload`.
     parent: FunctionCall | None = None  # The running call that waits for this one.
     backpressure: Backpressure | None = None  # That of the parent's function.
@@ -58,6 +59,10 @@ class PendingJob:
     is_retry: bool = False
     has_exhausted_memory: bool = False  # Whether a worker had no memory to decode its argument.
     last_worker: WorkerLink | None = None  # Where the attempt before a retry ran.
+
+    # What a call by key waits for, other than a slot, and until when. None stands for its line.
+    held_for: str | None = None
+    held_until: float = -math.inf
 
     # The current attempt.
     worker: WorkerLink | None = None

@@ -50,6 +50,7 @@ ABANDONED = Atom("abandoned")
 SPLIT = Atom("split")
 PINNED = Atom("pinned")
 ALONE = Atom("alone")
+WAITED = Atom("waited")
 FAILURE = Atom("failure")
 OUT_OF_MEMORY = Atom("out_of_memory")
 

@@ -166,6 +166,8 @@ class Submitter:
         self._timeouts = 0  # Of waiting calls. The next worker that gets a report counts them.
         self._avoidance_limiter = LogLimiter(AVOIDANCE_LOG_INTERVAL, burst=3)
         self.timers = Timers()  # A new timer takes effect at the next `step`.
+        # Gets the events that this module does not know.
+        self.on_event: Callable[[WorkerLink, tuple[Any, ...], float], None] | None = None
 
         # This submitter's share of the node's counters.
         self._reported_waiting_jobs = 0
@@ -430,14 +432,16 @@ class Submitter:
                 self._declaration is not None
             ):
                 worker.accepts_split = options.get(protocol.SPLIT) is True
-                self._dispatcher.roster.set_capacity(worker, capacity)
-                worker.fit = self._declaration.compare(worker.pid, term)
+                fit = self._declaration.compare(worker.pid, term)
+                self._dispatcher.opened(worker, capacity, fit)
             case (protocol.RETURNED, list(attempts)):
                 self._dispatcher.returned(worker, [n for n in attempts if type(n) is int])
             case (protocol.CLOSING, list(attempts)):
                 self._dispatcher.closing(worker, {n for n in attempts if type(n) is int})
             case (protocol.CLOSED, reason):
                 self._end_session(worker, reason)
+            case _ if self.on_event is not None:
+                self.on_event(worker, event, now)
 
     def _handle_grant(self, worker: WorkerLink, fields: list[Any], *, is_advance: bool) -> None:
         if len(fields) not in (4, 5) or any(type(field) is not int for field in fields):
@@ -663,6 +667,7 @@ def _metadata(job: PendingJob) -> dict[Atom, Any]:
     metadata: dict[Atom, Any] = {}
     if job.is_retry:
         metadata[protocol.ALONE] = True
+        metadata[protocol.WAITED] = protocol.milliseconds(job.sent_at - job.queued_at)
     if (deadline := job.effective_deadline()) < math.inf:
         metadata[protocol.TIME_LEFT] = protocol.milliseconds(deadline - trio.current_time())
     return metadata

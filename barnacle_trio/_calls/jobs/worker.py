@@ -157,6 +157,14 @@ class Sender(Protocol):
         """Return jobs to their sender, unstarted. This worker will not run them."""
 
 
+class HeldJobs(NamedTuple):
+    """The jobs that wait at a worker, and that their submitters therefore do not report."""
+
+    length: int = 0
+    waited: float = 0.0  # The seconds of the longest wait.
+    cause: str | None = None  # What recent jobs have waited for, if not for slots.
+
+
 class JobWorker:
     """A worker process, which runs the turns that its `Scheduler` starts.
 
@@ -277,6 +285,10 @@ class JobWorker:
             "connection that the first holds, they are deadlocked: release it before the nested "
             "call, or raise max_concurrent"
         )
+
+    def held_jobs(self, now: float) -> HeldJobs:
+        """Describe the jobs that this worker holds back. An ordinary one returns them instead."""
+        return HeldJobs()
 
     async def run(self, groups: Groups, task_status: trio.TaskStatus[Pid]) -> None:
         """Serve until the process ends. Then cancel the running jobs, and wait for them."""

@@ -13,6 +13,7 @@ from barnacle_trio._calls.jobs.pending import PendingJob
 from barnacle_trio._calls.jobs.protocol import Level
 from barnacle_trio._calls.jobs.slots import slot_released, submission_level
 from barnacle_trio._calls.jobs.submitter import Submitter
+from barnacle_trio._calls.shards.protocol import Address
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio.etf import DecodeError, EncodeError
@@ -71,6 +72,7 @@ class Call:
     cancelled.
     """
 
+    address: Address | None = None  # Only a call by key has one.
     worker: str | None = None  # The node to which the call was last sent.
     finished_at: int | None = None  # `time.time_ns()`, if the result has waited for its reader.
     is_retry = False  # Whether a stream is attempted again, after the loss of a worker.
@@ -98,11 +100,9 @@ class Call:
         add_context(self.request)
 
         # It decides which workers may run the call.
-        self.shape: Shape = (
-            (len(args), *kwargs)
-            if definition.shards is None
-            else definition.key_parameter.address_of_call(args, kwargs, self.request)
-        )
+        self.shape: Shape | None = (len(args), *kwargs)
+        if definition.shards is not None:
+            self.address = definition.key_parameter.address_of_call(args, kwargs, self.request)
 
     def encode_request(self) -> None:
         """Encode the arguments now, so that later changes to them do not affect what is sent."""
@@ -325,7 +325,7 @@ class CallJob:
         if (call := self._call) is None:
             job.shape = (0,)
         else:
-            job.shape = call.shape
+            job.shape, job.address = call.shape, call.address
             job.is_retry = call.is_retry
             job.result_layout = self._definition.signature.result_layout
         job.deadline = self._started_at + options.timeout * (1 - TIMEOUT_MARGIN)
@@ -341,16 +341,17 @@ class CallJob:
 
     def _shed(self) -> None:
         error = self._caller.directory.overloaded_error(self._definition, self._options)
-        self.withdraw(self._add_cause(error))
+        self.withdraw(self.add_cause(error))
 
     def _time_out(self) -> None:
         error = self._caller.directory.timeout_error(self._definition, self._options)
-        self._fail(self._add_cause(error))
+        self._fail(self.add_cause(error))
 
-    def _add_cause(self, error: Exception) -> Exception:
-        if self._call is None:
+    def add_cause(self, error: Exception) -> Exception:
+        """Return a timeout of this job, which now says why, if the job has waited for its key."""
+        if self._job is None:
             return error
-        return self._caller.add_cause(error, self._definition, self._call.shape)
+        return self._caller.add_cause(error, self._definition, self._job, self._started_at)
 
     def _fail(self, error: Exception) -> None:
         self._finish(Job(self._request, error=error))

@@ -13,6 +13,7 @@ import trio
 from barnacle_trio._base.errors import ConnectError
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._calls.jobs.job import with_cause
+from barnacle_trio._calls.jobs.pending import PendingJob
 from barnacle_trio._calls.jobs.protocol import Level
 from barnacle_trio._calls.jobs.slots import submission_level
 from barnacle_trio._calls.jobs.submitter import Submitter
@@ -156,19 +157,23 @@ class Caller:
             self._key_routes[shards] = Routes(shards, self.host.shards.view(shards))
         return self._key_routes[shards]
 
-    def add_cause(self, error: Exception, definition: Definition, shape: Any) -> Exception:
-        """Return the timeout of a call. If its key has no owner, the message now says why."""
-        if definition.shards is None:
+    def add_cause(
+        self, error: Exception, definition: Definition, job: PendingJob, since: float
+    ) -> Exception:
+        """Return a timeout that began at ``since``. It now says why a call by key has waited."""
+        if definition.shards is None or job.address is None:
             return error
-        return with_cause(error, self.cause_finder(definition)(shape))
+        routes = self.key_routes(definition.shards)
+        cause = self.cause_finder(definition)(job)
+        return with_cause(error, cause or routes.explain_wait(job, since, trio.current_time()))
 
-    def cause_finder(self, definition: Definition) -> Callable[[Any], str | None]:
-        """Return a function that takes a call's shape, and says why its key has no owner."""
+    def cause_finder(self, definition: Definition) -> Callable[[PendingJob], str | None]:
+        """Return a function that says why the key of a call has no owner."""
         servers = {pid.node.name for pid in self.directory.servers(group_of(definition), None)}
         if definition.shards is None or not servers:  # Without any, the directory explains.
-            return lambda _shape: None
+            return lambda _job: None
         routes = self.key_routes(definition.shards)
-        return lambda shape: routes.explain(shape.shard, servers, trio.current_time())
+        return lambda job: routes.explain(job.address.shard, servers, trio.current_time())
 
     def route(self, node: NodeName | None) -> CallRoute:
         """Return the `CallRoute` for calls with this ``node`` option. Create it if needed."""

@@ -506,15 +506,16 @@ def remote(
         @remote(shards=TENANTS)
         async def hit(tenant: str) -> int: ...
 
-    - A call follows a key that moves, within its ``timeout``, and still runs at most once. If the
-      key has no owner in time, the `TimeoutError` names the cause. If the owner loses the key
-      during the call, the call is cancelled, and raises `ProcessDown`.
+    - A call follows a key that moves, within its ``timeout``, and still runs at most once. If it
+      waits too long, the `TimeoutError` names the busy key or the hand-over. If the owner loses the
+      key during the call, the call is cancelled, and raises `ProcessDown`.
     - The calls for one key run one at a time, across all functions, unless the `Shards` have a
       higher ``concurrency``. Those of one caller start in the order in which they were made. A call
       that waits for its key takes no slot, so a slow key delays no other.
-    - A call that is made, directly or not, by a running call for the same key fails with a
-      `RemoteError`, because it would wait for ever. Two separate calls that wait for each other's
-      keys end only by their timeouts.
+    - A call that has started runs to its end, for up to a minute after its caller has timed out or
+      was cancelled. With a higher ``concurrency``, it is cancelled with its caller.
+    - If a call, an entry or an exit waits for a call for its own key, that fails with a
+      `RemoteError`. If several wait for each other's keys, one call gets `Overloaded`.
     - A stream keeps its key open, but does not hold up the key's calls. If the key moves, the
       stream ends with `ProcessDown`.
     - Callers that do not know the ``shards``, such as Elixir, Gleam, ``barnacle call`` and older
@@ -529,7 +530,7 @@ def remote(
         An instance of a subclass arrives as the nearest listed class.
       max_concurrent: how many calls one node runs at a time. The default is 1 for a plain function,
         32 for one with ``shards``, one for each core with ``in_process``, and 100 for an async
-        function.
+        function, or 1,000 for an async generator with ``shards``.
       in_process: run a plain function in worker processes; see `in_process`.
       style: ``"gleam"`` sends values in the forms that Gleam uses.
       shards: the `Shards` to which the key belongs. The first parameter must be positional, and

@@ -51,6 +51,7 @@ class KeyedServing:
             shards_name=shards.name,
             is_stream=streams is not None,
             owner=self._host.shard_owners[shards.name],
+            groups=self._host.groups,
             meet=self._host.cluster.driver.search.meet,
             load_key=definition.signature.load_first,
             declare=definition.exceptions.declare,
@@ -100,7 +101,8 @@ class _ForwardedCall(Call):
         self.definition = definition
         self.options = CallOptions()
         self.request = {**request, FORWARDED: True}
-        self.shape = Address(shard, key, holders_of(request), is_forwarded=True)
+        self.shape = None  # The owner explains it if its version cannot run the call.
+        self.address = Address(shard, key, holders_of(request), is_forwarded=True)
 
     def begin(self) -> None:
         pass

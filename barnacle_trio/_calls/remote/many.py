@@ -114,7 +114,7 @@ class CallFeeder(Feeder):
 
         call.request = None  # The job has it in encoded form.
         job.argument = argument
-        job.shape = call.shape
+        job.shape, job.address = call.shape, call.address
         job.result_layout = call.definition.signature.result_layout
         job.may_go_ahead = self._may_go_ahead
         self._calls[job] = call

@@ -34,7 +34,7 @@ class BlockTimeouts:
         self._started_at: OrderedDict[PendingJob, float] = OrderedDict()  # The earliest is first.
         self._last_progress = -math.inf  # When a call last went to a worker, or ended there.
         self._last_result_at = -math.inf  # When a worker last finished a call.
-        self._busy_keys: set[object] = set()  # The shapes of the calls that owners have refused.
+        self._busy_keys: set[object] = set()  # The addresses of calls that owners have refused.
         self._shed_timer = trio.CancelScope()
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -59,7 +59,7 @@ class BlockTimeouts:
         if job.attempt:
             self._last_progress = now
         if job.attempt and job.shed_error is not None and result._error is job.shed_error:
-            self._busy_keys.add(job.shape)
+            self._busy_keys.add(job.address)
             self._shed_timer.cancel()
 
     def _restart_if_held_up(self, job: PendingJob, now: float) -> bool:
@@ -88,7 +88,7 @@ class BlockTimeouts:
 
                 self._submitter.cancel(job)
                 error = self._directory.timeout_error(self._definition, self._options)
-                self._caller.add_cause(error, self._definition, job.shape)
+                self._caller.add_cause(error, self._definition, job, start)
                 job.listener.job_done(job, Job(job.argument, error=error), 0)
             await trio.sleep_until(next_deadline)
 
@@ -102,7 +102,7 @@ class BlockTimeouts:
                     next_deadline = min(next_deadline, since + start_timeout)
                 else:
                     error = self._directory.overloaded_error(self._definition, self._options)
-                    self._caller.add_cause(error, self._definition, job.shape)
+                    self._caller.add_cause(error, self._definition, job, since)
                     self._submitter.shed(job, error)
             with trio.move_on_at(next_deadline) as self._shed_timer:
                 await trio.sleep_forever()
@@ -115,7 +115,7 @@ class BlockTimeouts:
         busy_keys, self._busy_keys = self._busy_keys, set()
         if self._definition.shards is not None:
             for job in self._started_at:
-                if job.shape in busy_keys:  # It has waited behind a call that was refused.
+                if job.address in busy_keys:  # It has waited behind a call that was refused.
                     waits[job] = job.queued_at
                 elif job.worker is not None and job.shed_error is None:
                     # It is first in its line, so only another caller's call can have its key.
@@ -130,4 +130,4 @@ class BlockTimeouts:
         if self._definition.shards is None:
             return []
         find_cause = self._caller.cause_finder(self._definition)
-        return [job for job in self._started_at if find_cause(job.shape)]
+        return [job for job in self._started_at if find_cause(job)]

@@ -29,6 +29,7 @@ from barnacle_trio._calls.table.counters import (
 )
 from barnacle_trio._calls.table.outages import MIN_STALL_SECONDS, OUTAGE_STALL_SECONDS
 from barnacle_trio._calls.table.report import (
+    KEY_CAUSE,
     MAX_NUMBER,
     MAX_SIGNATURE_CHARS,
     SUCCESS_LIFETIME,
@@ -114,9 +115,14 @@ class FunctionStatistics:
                 continue
             served.declared = served.declared._replace(slots=served.worker.slots)  # They can grow.
             row = served.activity(served.worker, calls[served.worker.name], now)
+            held = served.worker.held_jobs(now)
+            if held.cause is not None:
+                row = row._replace(problems=[*row.problems, (KEY_CAUSE, held.cause)])
             is_active = row.used_slots or row.run_times or row.cancelled or row.stuck_calls
-            if is_active or row.consecutive_errors or row.has_succeeded(SUCCESS_LIFETIME):
+            has_news = row.problems or row.consecutive_errors
+            if is_active or has_news or row.has_succeeded(SUCCESS_LIFETIME):
                 activity.append(row)
+            queues.append(Queue(row.name, self._host.name, "worker", held.length, held.waited, 0))
             queues += (queue for queue in served.queues(now) if queue.node != self._host.name)
             queues += self._beam_queues(row.name, served.worker, now)
 

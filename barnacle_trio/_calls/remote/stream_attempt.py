@@ -124,7 +124,7 @@ class StreamAttempt:
             if self.reader is not None:
                 self.reader.interrupt(error)
             elif self._error is None:
-                self._error = self._caller.add_cause(error, self._definition, self._call.shape)
+                self._error = error if self._job is None else self._job.add_cause(error)
             self._settle()
 
     def close(self) -> None:

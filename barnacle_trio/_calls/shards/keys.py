@@ -10,6 +10,7 @@ from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._conversion.api import ConversionError, converter_for
 from barnacle_trio._conversion.hints import is_subclass, name_of, unwrap
 from barnacle_trio.etf import Atom, EncodeError
+from barnacle_trio.etf._decode import decode_bare
 from barnacle_trio.etf._encode import canonical, encode_bare
 
 SHARD_COUNT: Final = 1024
@@ -65,6 +66,10 @@ class KeyType:
 
     def shard_of(self, key: Any) -> int:
         return self.locate(key)[0]
+
+    def decode(self, encoded: bytes) -> Any:
+        """Return the key for the bytes of `locate`."""
+        return self._converter.load(decode_bare(encoded)[0])
 
 
 def describe_key(key: object) -> str:

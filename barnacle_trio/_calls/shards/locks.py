@@ -35,15 +35,15 @@ class _ShardSet(LockSet):
 class ShardLocks:
     """Collects the wishes of shards, which `run` passes on together.
 
-    ``turn`` is shared by all `Shards` of a node. They often change at the same moment, and would
-    block the event loop if they all made their thousand requests in one pass.
+    ``throttle`` is shared by all `Shards` of a node. They often change at the same moment, and
+    would block the event loop if they all made their thousand requests in one pass.
     """
 
-    def __init__(self, name: str, driver: Driver, joining: Joining, turn: trio.Lock) -> None:
+    def __init__(self, name: str, driver: Driver, joining: Joining, throttle: trio.Lock) -> None:
         self._name = name.encode()
         self._driver = driver
         self._joining = joining
-        self._turn = turn
+        self._throttle = throttle
         self._set: _ShardSet | None = None
         self._locks: dict[Shard, Lock] = {}
         self._shards: dict[Lock, Shard] = {}
@@ -72,7 +72,7 @@ class ShardLocks:
             await self._changed.wait()
             if self._to_request:
                 await self._wait_for_join()
-            async with self._turn:
+            async with self._throttle:
                 self._changed = trio.Event()
                 self._release()
                 self._request()

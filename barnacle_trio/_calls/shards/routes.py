@@ -3,6 +3,7 @@
 All functions with those shards share it, so that their calls for one key keep their order.
 """
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass
@@ -11,7 +12,9 @@ from typing import Any
 import trio
 
 from barnacle_trio._calls.jobs.pending import PendingJob
+from barnacle_trio._status.conditions import format_duration
 from .declaration import Shards
+from .keys import describe_key
 from .protocol import Redirect
 from .view import ShardView
 
@@ -41,6 +44,7 @@ class Routes:
     def __init__(self, shards: Shards[Any], view: ShardView) -> None:
         self.shards_name = shards.name
         self.view = view
+        self._keys = shards._keys
         self._concurrency = shards.concurrency
         self._lines: dict[Hashable, _Line] = {}
         self._out_of_line: set[PendingJob] = set()  # Unfinished, but no call waits for them.
@@ -75,7 +79,7 @@ class Routes:
             self._causes[shard] = (redirect.cause, now)
 
     def explain(self, shard: int, servers: Collection[str], now: float) -> str | None:
-        """Return why the calls for a shard cannot run, or None if they only wait for their turn.
+        """Return why the calls for a shard cannot run, or None if they only wait for their keys.
 
         ``servers`` are the connected nodes that serve the function.
         """
@@ -92,6 +96,18 @@ class Routes:
         if node not in servers:
             return f"its key belongs to {node}, which does not serve the function"
         return None
+
+    def explain_wait(self, job: PendingJob, since: float, now: float) -> str | None:
+        """Return what has held a call back, if that took most of the time from ``since``."""
+        waited = min(job.held_until, now) - since
+        if waited <= 0 or waited < (now - since) / 2:
+            return None
+
+        cause = job.held_for
+        if cause is None:
+            key = describe_key(self._keys.decode(job.address.key))
+            cause = f"the key {key}, which is busy with earlier calls of this node"
+        return f"it has waited {format_duration(waited)} for {cause}"
 
     def _forget_old_redirects(self) -> None:
         if self._workers is not self.view.workers:
@@ -113,6 +129,7 @@ class Routes:
         else:
             line.waiting = line.waiting or OrderedDict()
             line.waiting[job] = on_first
+            job.held_until = math.inf
             return False
         return True
 
@@ -150,7 +167,7 @@ class Routes:
         elif ended.attempt:
             line.run_time = now - ended.sent_at
 
-        # Under overload, the oldest call is always about to time out, and would waste its turn.
+        # Under overload, the oldest call is always about to time out, and would run in vain.
         # It cannot run after a later call either, so it is left to its timeout.
         cutoff = now + line.run_time
         job, on_first = waiting.popitem(last=False)
@@ -159,4 +176,5 @@ class Routes:
                 break
             self._out_of_line.add(job)
             job, on_first = waiting.popitem(last=False)
+        job.held_until = now
         on_first(job)

@@ -5,22 +5,31 @@ import math
 from functools import partial
 from typing import Any
 
+import trio
+
 from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._calls.jobs import protocol
 from barnacle_trio._calls.jobs.bulk import MAX_OPEN_JOBS
+from barnacle_trio._calls.jobs.job import Overloaded
 from barnacle_trio._calls.jobs.pending import PendingJob, WorkerLink
 from barnacle_trio._calls.jobs.protocol import Level
 from barnacle_trio._calls.jobs.submitter import Submitter
 from barnacle_trio.etf import DecodeError, Pid
+from barnacle_trio.etf._terms import Encoded
 from .dispatcher import KeyedDispatcher
 from .protocol import (
+    DEADLOCK,
+    DEADLOCK_MESSAGE,
+    LINE,
     MAX_NAMED_WORKERS,
     MOVED,
+    WAITING,
     WITHDRAW,
     WITHDRAW_IF_BUSY,
     WORKERS,
     Redirect,
     keyed_group,
+    read_cause,
 )
 from .routes import Routes
 
@@ -63,6 +72,8 @@ class KeyedSubmitter(Submitter):
         self._dispatcher.find_keyed_workers = partial(self._scope.counts, group)
         self._dispatcher.wake = self._wake
         self._dispatcher.report_stall = self._report_stall
+        self._dispatcher.report_line = self._report_line
+        self.on_event = self._handle_waiting
 
     @property
     def capacity(self) -> int:
@@ -101,8 +112,21 @@ class KeyedSubmitter(Submitter):
                     term = protocol.decode_payload(payload, self._limits)
                 except DecodeError:
                     term = None
-                self._dispatcher.moved(worker, attempt, Redirect.from_term(term), now)
+                if term is DEADLOCK:
+                    error = Overloaded(DEADLOCK_MESSAGE.format(self._label))
+                    self._dispatcher.refused(worker, attempt, error)
+                else:
+                    self._dispatcher.moved(worker, attempt, Redirect.from_term(term), now)
         return None
+
+    def _handle_waiting(self, worker: WorkerLink, event: tuple[Any, ...], now: float) -> None:
+        match event:
+            case (tag, int(attempt), cause) if tag is WAITING:
+                self._dispatcher.waiting(worker, attempt, read_cause(cause), now)
+
+    def _report_line(self, worker: WorkerLink, job: PendingJob) -> None:
+        waited = protocol.milliseconds(trio.current_time() - job.queued_at)
+        self._send(worker, (LINE, Encoded(job.address.key), waited))
 
     def _wake(self) -> None:
         self._endpoint.wake()  # The endpoint is replaced after an exit signal.

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from barnacle_trio._base.names import NodeName
     from barnacle_trio._execution.failure import Failure
+    from barnacle_trio._execution.running import RunningCall
     from barnacle_trio.etf import Atom
+    from .holders import Holder
 
 # The `ShardOwner`s, by name, of the node that runs the current call.
 current_owners: ContextVar[Mapping[str, object] | None] = ContextVar("shard owners", default=None)
@@ -27,24 +29,32 @@ class Ticket(ABC):
     context, and must not raise.
 
     Args:
-      key: the key, as the function receives it.
-      token: stands for this call in the ``callers`` of its nested calls; see `holders.py`.
-      callers: the token of each call by key that waits for this one.
-      is_stream: whether to take no turn of the key, and to hold up no hand-over.
+      holder: stands for the call while it runs, and has its key; see `holders.py`.
+      callers: the token of each holder that has led to this call.
+      is_stream: whether to hold up neither the key's calls nor a hand-over.
     """
 
-    __slots__ = ("callers", "is_cancelled", "is_stream", "key", "shard", "token")
+    __slots__ = ("callers", "holder", "is_cancelled", "is_stream", "key", "shard")
 
     def __init__(
-        self, key: Any, token: bytes = b"", callers: Sequence[bytes] = (), is_stream: bool = False
+        self, holder: Holder, callers: Sequence[bytes] = (), is_stream: bool = False
     ) -> None:
-        self.key = key
-        self.token = token
+        self.holder = holder
+        self.key: Any = holder.key
         self.callers = callers
         self.is_stream = is_stream
         # The owner sets these two.
         self.shard = 0
         self.is_cancelled = False
+
+    @property
+    @abstractmethod
+    def label(self) -> str:
+        """The name of the call's function."""
+
+    @abstractmethod
+    def running_call(self) -> RunningCall | None:
+        """Return the run of an admitted call, unless that still waits for a slot."""
 
     @abstractmethod
     def on_admit(self) -> None:

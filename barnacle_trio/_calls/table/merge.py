@@ -8,7 +8,14 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
-from .outages import describe_cancellations, describe_counts, find_outages, name_nodes, stall
+from .outages import (
+    describe_cancellations,
+    describe_counts,
+    find_outages,
+    key_wait,
+    name_nodes,
+    stall,
+)
 from .report import MAX_FUNCTIONS, Activity, Declared, Lost, Queue, Report
 
 SCHEMA_VERSION = 1
@@ -129,7 +136,8 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
     is_silent = in_service and in_service <= silent
     if is_silent:
         outage["timeouts"] = "no worker responds: each is cut off, frozen, or blocks its event loop"
-    advice = stall(row, function.activity) or "add workers, or raise max_concurrent"
+    cause = key_wait(function.activity) or stall(row, function.activity)
+    advice = cause or "add workers, or raise max_concurrent"
     is_out_of_service = function.workers and not in_service
     problems = {
         "lost": None if in_service else _lost_problem(function.losses),

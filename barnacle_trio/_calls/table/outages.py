@@ -9,7 +9,7 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import WINDOW_SECONDS
-from .report import FAILING_STREAK, SUCCESS_LIFETIME, Activity
+from .report import FAILING_STREAK, KEY_CAUSE, SUCCESS_LIFETIME, Activity
 
 # The shares of calls that go wrong, above which there is a problem, and below which there is none.
 FAILING_SHARE = 0.5
@@ -58,7 +58,7 @@ def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> 
     if errors:
         advice.append(_advise_on_errors(nodes))
     if timeouts:
-        advice.append(stall(row, activity) or _describe_timeouts(activity))
+        advice.append(key_wait(activity) or stall(row, activity) or _describe_timeouts(activity))
     return _problem(errors, timeouts, calls, name_nodes(nodes), f": {'; '.join(advice)}")
 
 
@@ -201,6 +201,15 @@ def _describe_timeouts(activity: Mapping[str, Activity]) -> str:
 def _where(node: str, worker: Activity) -> str:
     location = f", in {worker.timeout_location}" if worker.timeout_location else ""
     return f"calls on {node} run until they are given up{location}"
+
+
+def key_wait(activity: Mapping[str, Activity]) -> str | None:
+    """Name a key for which calls wait. More workers or slots would not help them."""
+    for node in sorted(activity):
+        for kind, text in activity[node].problems:
+            if kind == KEY_CAUSE:
+                return f"on {node}, calls wait for {text}"
+    return None
 
 
 def stall(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> str | None:

@@ -18,6 +18,8 @@ MAX_NUMBER = 10**15
 # this many seconds. So an idle worker is reported for that long.
 FAILING_STREAK = 5
 SUCCESS_LIFETIME = 3600.0
+# In `Activity.problems`, the kind that says what calls by key wait for, if not for slots.
+KEY_CAUSE = "key"
 
 _DIGEST = re.compile("[0-9a-f]{16}")
 

@@ -233,6 +233,7 @@ function singletonItem([state, name, text]) {
 
 function shardsItem([name, state, lines, shares]) {
   const content = html("div", "", html("div", "name", html("b", "", name)), ...lines.map((line) => html("div", "muted", line)));
+  if (shares.length) content.append(html("div", "muted", "each worker should own:"));
   content.append(html("dl", "", ...shares.flatMap(([worker, count]) => [html("dt", "", nodeName(worker)), html("dd", "num", count)])));
   return html("li", "", icon(SHARDS_ICONS[state]), content);
 }

@@ -8,6 +8,7 @@ import trio
 
 from barnacle_trio import NodeName, Shards, current_node
 from barnacle_trio._calls.shards.placement import place
+from barnacle_trio._calls.shards.snapshot import take_snapshot
 from barnacle_trio.testing import open_memory_nodes
 from tests.support.few_shards import few_shards
 
@@ -48,7 +49,7 @@ def key_of(owner, among, shards=TENANTS):
 
 
 def snapshot(node, shards=TENANTS):
-    return node._runtime.shard_owners[shards.name].snapshot()
+    return take_snapshot(node._runtime.shard_owners[shards.name])
 
 
 class Journal(list):

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from barnacle_trio import Atom, OpenKeys, RemoteError, remote
-from barnacle_trio._calls.shards import blocks
 from barnacle_trio._calls.shards.keys import describe_key
+from barnacle_trio._calls.shards.open_keys import IDLE_TIMEOUT
 from tests.calls.shards.owners import TENANTS, A, B, Journal, cheap_shards, open_mesh, snapshot
 from tests.calls.shards.test_open_keys import work
 from tests.status.test_ownership import text_of
@@ -75,7 +75,7 @@ async def test_block_that_leaks_a_nursery_harms_no_other_key(autojump_clock, end
         task_counts = set()
         for _ in range(3):
             await a.run(work, "leaky")
-            await trio.sleep(blocks.IDLE_TIMEOUT + 1)
+            await trio.sleep(IDLE_TIMEOUT + 1)
             task_counts.add(count_tasks())
         assert len(task_counts) == 1
         assert [step for step, key, _node in journal if key == neighbour] == ["enter"]
@@ -125,7 +125,7 @@ async def test_length_under_a_pin_copies_no_keys(autojump_clock):
         await a.run(work, "idle")
         with patch.object(OpenKeys, "_snapshot", side_effect=AssertionError):
             assert await a.run_all(count) == {A: 51}
-            await trio.sleep(blocks.IDLE_TIMEOUT + 1)
+            await trio.sleep(IDLE_TIMEOUT + 1)
             assert await a.run_all(count) == {A: 50}
 
 

@@ -76,8 +76,8 @@ async def open_workers():
             for node in (a, b):
                 owner = node._runtime.shard_owners[TENANTS.name]
                 assert not owner.pins
-                for shard in owner.by_index:
-                    tickets = (shard._running, shard._waiting, shard._lone_calls, shard._queues)
+                for gate in (shard.admission for shard in owner.by_index):
+                    tickets = (gate.running, gate._waiting, gate._lone_calls, gate._queues)
                     assert not any(tickets)
                 assert snapshot(node).owned == snapshot(node).workers[node.name]
                 assert not any(node._runtime.processes.jobs[name] for name in gauges(node))

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, Shards, epmd, open_client_node, open_node, remote
-from barnacle_trio._calls.shards import blocks
+from barnacle_trio._calls.shards.open_keys import IDLE_TIMEOUT
 from barnacle_trio._owners.rules import limits
 from barnacle_trio.testing import open_memory_nodes
 from tests.calls.shards.owners import (
@@ -63,7 +63,7 @@ async def test_idle_shards_have_no_tasks(autojump_clock):
 
         for number in range(50):
             await a.run(work, str(number))
-        await trio.sleep(blocks.IDLE_TIMEOUT + 1)
+        await trio.sleep(IDLE_TIMEOUT + 1)
         assert count_tasks() - before < 30
 
 

@@ -1,4 +1,4 @@
-"""The queue of one key: its calls wait for the key's block, and take turns."""
+"""The queue of one key: its calls wait for the key's block, and for the calls ahead of them."""
 
 from collections import OrderedDict
 
@@ -10,18 +10,18 @@ class KeyQueue:
 
     Attributes:
       calls: the calls that wait, in order.
-      streams: the streams that wait. They need no turn, so they overtake the calls.
+      streams: the streams that wait. They do not hold the key, so they overtake the calls.
       running: the admitted calls and streams.
     """
 
-    __slots__ = ("_free_turns", "calls", "is_advancing", "running", "streams")
+    __slots__ = ("_room", "calls", "is_advancing", "running", "streams")
 
     def __init__(self, concurrency: int, running: Ticket | None) -> None:
         self.calls: OrderedDict[Ticket, None] = OrderedDict()
         self.streams: OrderedDict[Ticket, None] = OrderedDict()
         self.running: dict[Ticket, None] = {}
         self.is_advancing = False  # A callback of a ticket may add or remove others.
-        self._free_turns = concurrency
+        self._room = concurrency  # for further running calls
         if running is not None:
             self.add(running)
             self.start_next()
@@ -37,7 +37,7 @@ class KeyQueue:
         if ticket in self.running:
             del self.running[ticket]
             if not ticket.is_stream:
-                self._free_turns += 1
+                self._room += 1
         else:
             (self.streams if ticket.is_stream else self.calls).pop(ticket, None)
 
@@ -45,9 +45,9 @@ class KeyQueue:
         """Mark the next ticket as running and return it, if there is one that may run."""
         if self.streams:
             ticket, _ = self.streams.popitem(last=False)
-        elif self.calls and self._free_turns:
+        elif self.calls and self._room:
             ticket, _ = self.calls.popitem(last=False)
-            self._free_turns -= 1
+            self._room -= 1
         else:
             return None
         self.running[ticket] = None
