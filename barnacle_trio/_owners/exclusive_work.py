@@ -43,6 +43,7 @@ class ExclusiveWork:
         self._leaving_tasks: Counter[object] = Counter()  # see `leaving`
         self._scope_counts: Counter[object] = Counter()  # for each task that has a scope
         self._work_finished = trio.Event()
+        self._delays_leaving = False
 
     @contextmanager
     def track(self, scope: trio.CancelScope, kind: str, name: Any) -> Iterator[None]:
@@ -133,15 +134,22 @@ class ExclusiveWork:
         with trio.move_on_after(LOG_WAIT_AFTER):  # noqa: ASYNC912 - usually nothing runs
             while self._awaited_labels():
                 await self._wait_for_progress()
-        if labels := self._awaited_labels():
-            logger.warning(
-                "this node cannot leave before the cancelled code under %s has ended, because "
-                "another node would take over beside it. A thread cannot be cancelled: give its "
-                "work a timeout, or kill this process",
-                ", ".join(f"the {kind} {safe_repr(name)}" for kind, name in labels),
-            )
+        self._delays_leaving = True
+        if (text := self.describe_delay()) is not None:
+            logger.warning("%s", text)
         while self._awaited_labels():
             await self._wait_for_progress()
+
+    def describe_delay(self) -> str | None:
+        """Say what `outlast` waits for, if it has been waiting for a while."""
+        if not self._delays_leaving or not (labels := self._awaited_labels()):
+            return None
+        names = ", ".join(f"the {kind} {safe_repr(name)}" for kind, name in labels)
+        return (
+            f"this node cannot leave before the cancelled code under {names} has ended, because "
+            "another node would take over beside it. A thread cannot be cancelled: give its work a "
+            "timeout, or kill this process"
+        )
 
     def _awaited_labels(self) -> list[tuple[str, Any]]:
         scopes = (s for s, task in self._task_by_scope.items() if task not in self._leaving_tasks)

@@ -92,6 +92,7 @@ class StatusCollector:
         get_singletons: Callable[[], SingletonsInfo | None],
         get_singleton_crashes: Callable[[], Iterable[CrashStreak]],
         get_quorum: Callable[[], Driver],
+        describe_delay: Callable[[], str | None],
         get_shards: Callable[[], Iterable[ShardsSnapshot]],
     ) -> None:
         self._identity = manager.identity
@@ -107,6 +108,7 @@ class StatusCollector:
         self.get_singletons = get_singletons
         self._get_singleton_crashes = get_singleton_crashes
         self._get_quorum = get_quorum
+        self._describe_delay = describe_delay  # of a node that waits for code under its locks
         self._get_shards = get_shards
         self.phase = manager.phase
         self.program_crashes = program_crashes()
@@ -215,6 +217,8 @@ class StatusCollector:
             yield self._suspension_text
         if self._certificate_warning is not None:
             yield self._certificate_warning
+        if (delay := self._describe_delay()) is not None:
+            yield delay
 
     def _check_health(self, now: float) -> None:
         for connection in self._peers.remote():

@@ -194,10 +194,11 @@ class Driver:
                     on_change()
 
     def _log_stop(self) -> None:
-        if self._has_logged_stop and not self.is_stopped:
+        stop = self.machine.wait
+        if self._has_logged_stop and stop is None:
             self._has_logged_stop = False
             self._record_event("continued", logging.INFO, "locks and singletons can run here again")
-        elif not self._has_logged_stop and self.is_needed and (stop := self.stop):
+        elif not self._has_logged_stop and self.is_needed and stop is not None:
             self._has_logged_stop = True
             text = f"locks and singletons are stopped here, because {stop.reason}: {stop.remedy}"
             self._record_event("stopped", logging.WARNING, text)

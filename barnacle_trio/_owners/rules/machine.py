@@ -130,8 +130,14 @@ class Machine:
     @property
     def stop(self) -> Stop | None:
         """Why this node is stopped, or None if it is not."""
-        if (cause := self.standing.cause) is None:
-            return None
+        return None if self.standing.cause is None else self._describe(self.standing.cause)
+
+    @property
+    def wait(self) -> Stop | None:
+        """Like `stop`, for the log and the status, which also show the wait after an exit."""
+        return self.stop or (self._describe(Cause.EXIT) if self.quorum.waits_after_exit else None)
+
+    def _describe(self, cause: Cause) -> Stop:
         present, missing = self.quorum.count()
         counted = len(present) + len(missing)
         names = tuple(sorted(missing))

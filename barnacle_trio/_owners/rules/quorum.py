@@ -70,8 +70,13 @@ class Quorum:
     @property
     def may_take(self) -> bool:
         """Whether the node may become the owner of something."""
-        is_waiting = self.awaited or (self._wait_until and self._was_split(self.missing))
+        is_waiting = self.awaited or self.waits_after_exit
         return self._is_enough(()) and not (is_waiting or self._fears_rival)
+
+    @property
+    def waits_after_exit(self) -> bool:
+        """See `_update_wait_after_exit`."""
+        return self._wait_until is not None and self._was_split(self.missing)
 
     def _was_split(self, missing: Iterable[NodeName]) -> bool:
         return not all(map(self.is_only_listed, missing))

@@ -17,6 +17,7 @@ class Cause(Enum):
     DISCOVERY = auto()
     ALONE = auto()
     UNFINDABLE = auto()  # It is alone, and other hosts cannot reach its port mapper.
+    EXIT = auto()  # It is no longer stopped, and grants locks, but takes none yet.
 
 
 class Stop(NamedTuple):
@@ -43,6 +44,8 @@ class Stop(NamedTuple):
                 return "this node has just started, and has not met a node on another host"
             case Cause.UNFINDABLE:
                 return "nodes on other hosts cannot find this one"
+            case Cause.EXIT:
+                return f"a peer has exited during a stop, and others are missing ({self._names})"
 
     @property
     def remedy(self) -> str:
@@ -59,6 +62,8 @@ class Stop(NamedTuple):
                 return f"that ends when one connects, or else after {limits.ALONE_TIMEOUT:g} s"
             case Cause.UNFINDABLE:
                 return "make this host's port mapper listen on this node's address"
+            case Cause.EXIT:
+                return "that ends when they return, or after twice failure_timeout"
 
     @property
     def _other_end_of_minority(self) -> str:

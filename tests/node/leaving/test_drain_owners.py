@@ -104,6 +104,7 @@ async def test_drain_waits_for_a_thread_under_a_shard(monkeypatch, caplog):
         nursery.start_soon(worker.drain, 0)
         await until(lambda: "cannot leave" in caplog.text)
         assert A in caller.nodes.value
+        assert "under the shards" in worker.status().headline.findings[0].text
         may_end.set()
         await caller.nodes.wait_value(frozenset())
         nursery.cancel_scope.cancel()
