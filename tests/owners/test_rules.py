@@ -8,6 +8,7 @@ import trio
 
 from barnacle_trio import PeerUnreachable, epmd, open_barnacle, peers_of
 from barnacle_trio._owners.rules.limits import ALONE_TIMEOUT
+from tests.lab.simulation import open_simulation
 
 A, B, C, D, E = (f"app@{host}" for host in "abcde")
 
@@ -173,3 +174,50 @@ async def test_allow_minority_lets_the_second_of_two_take_over(autojump_clock, o
         cluster.split([A], [B])
         await trio.sleep(600)
         assert cluster.owners == {B}
+
+
+async def test_wait_after_an_exit_shows_in_the_log_and_the_status(
+    autojump_clock, open_cluster, caplog
+):
+    async with open_cluster() as cluster:
+        for name in (A, B, C, D, E):
+            await cluster.start(name, epmd([A, B, C, D, E]), competes=name == A)
+        await trio.sleep(5)
+        cluster.split([A, B], [C, D, E])
+        await trio.sleep(15)
+        assert "only 2 of 5" in cluster.reason(A)
+
+        cluster.stop(C)
+        for name in (A, B):  # A dial now shows the exit, so two of four are enough.
+            cluster.network.heal(name, C)
+        await trio.sleep(10)
+        assert "a peer has exited during a stop" in cluster.reason(A)
+        assert not cluster.owners
+        assert "can run here again" not in caplog.text
+
+        await trio.sleep(20)
+        assert cluster.nodes[A].status().stopped is None
+        assert cluster.owners == {A}
+
+
+async def test_slow_member_does_not_cancel_a_singleton_whose_name_only_it_stores(autojump_clock):
+    runs = []
+
+    async def job():
+        runs.append(trio.current_time())
+        await trio.sleep_forever()
+
+    async with open_simulation(None, "") as cluster:
+        cluster.hosts += "abc"
+        for host in "abc":
+            await cluster.start(host, member=host != "c")
+        await trio.sleep(5)
+        cluster.network.split("a", "b")
+        await trio.sleep(15)
+        cluster["c"].start_soon(cluster["c"].node.run_singleton, "reports", job)
+        await trio.sleep(5)
+        [store] = [host for host in "ab" if await cluster[host].node.whereis_name("reports")]
+
+        await cluster[store].freeze(6)
+        await trio.sleep(20)
+        assert len(runs) == 1

@@ -82,7 +82,10 @@ class GlobalNames(Protocol):
         """Return the process that has a name now."""
 
     async def whereis_everywhere(self, name: Any) -> set[Pid | None]:
-        """Look up a name on every member, and return the results that arrive in time."""
+        """Look up a name on every member, and return the results that arrive in time.
+
+        None is among them only if no member was late.
+        """
 
     def known_holder(self, key: Key, *, last_seen: Pid | None) -> Pid | None:
         """Return the process that has a name, as far as this node knows without asking a peer.
@@ -280,6 +283,7 @@ class GuestNames(GlobalNames):
     async def whereis_everywhere(self, name: Any) -> set[Pid | None]:
         """Look up a name on every member, since a newly connected member may not know it yet."""
         results: set[Pid | None] = set()
+        late: list[NodeName] = []
 
         async def look_up(node: NodeName) -> None:
             try:
@@ -287,6 +291,7 @@ class GuestNames(GlobalNames):
                     results.add(await self._whereis_on(node, name))
                     self._silent_members.discard(node)
                     return
+                late.append(node)
                 self._silent_members |= {node} & self._members.keys()
             except (ConnectError, ProcessDown, RemoteError) as error:
                 logger.debug("[%s] could not look up a global name: %s", node, safe_repr(error))
@@ -294,7 +299,8 @@ class GuestNames(GlobalNames):
         async with trio.open_nursery() as nursery:
             for node in self._ranked_members():
                 nursery.start_soon(look_up, node)
-        return results
+        # If the members have lost each other, only one of those that are late may have the name.
+        return results - {None} if late else results
 
     async def _whereis_on(self, node: NodeName, name: Any) -> Pid | None:
         result = await self._call(node, GLOBAL, "whereis_name", (name,))
