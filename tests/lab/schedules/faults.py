@@ -4,6 +4,7 @@ import logging
 import math
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import combinations
 from typing import NamedTuple
 
 import trio
@@ -39,7 +40,10 @@ PROFILES = {
 
 @dataclass
 class Period:
-    """The time of a fault. ``hosts`` are the paused or vanished host, or the ends of cut links."""
+    """The time of a fault. ``hosts`` are the paused or vanished host, or the ends of cut links.
+
+    For the kind ``hub exits``, they are two nodes that have lost their only common peer.
+    """
 
     kind: str
     hosts: set[str]
@@ -48,6 +52,10 @@ class Period:
 
     def intersects(self, begin, end):
         return self.begin <= end and begin <= self.end
+
+
+def _has_peers(process, *others):
+    return process.node and all(other.name in process.node._runtime.peers for other in others)
 
 
 class Faults:
@@ -108,6 +116,21 @@ class Faults:
         yield
         period.end = trio.current_time()
 
+    @contextmanager
+    def _exiting(self, process):
+        """Record the pairs of nodes between which an exiting process is the only link."""
+        visible = [other for other in self.cluster.living if not other.is_hidden]
+        others = [other for other in self.cluster.living if other is not process]
+        periods = [
+            self._begin("hub exits", (one.host, other.host))
+            for one, other in combinations(others, 2)
+            if not _has_peers(one, other)
+            and [hub for hub in visible if _has_peers(hub, one, other)] == [process]
+        ]
+        yield
+        for period in periods:
+            period.end = trio.current_time()
+
     # -- Nodes come and go --
 
     async def join(self):
@@ -124,22 +147,26 @@ class Faults:
     async def drain(self):
         for process in self._choose_running(to_exit=True):
             logger.info("%s drains", process.host)
-            await process.drain()
+            with self._exiting(process):
+                await process.drain()
 
     async def close(self):
         for process in self._choose_running(to_exit=True):
             logger.info("%s closes", process.host)
-            await process.close()
+            with self._exiting(process):
+                await process.close()
 
     async def kill(self):
         for process in self._choose_running(to_exit=True):
             logger.info("%s is killed", process.host)
-            process.kill()
+            with self._exiting(process):
+                process.kill()
 
     async def restart(self):
         for process in self._choose_running(to_exit=True):
             logger.info("%s is killed, and will restart", process.host)
-            process.kill()
+            with self._exiting(process):
+                process.kill()
             await trio.sleep(self._rng.choice([0, 1]) * self._rng.random())
             await self._start(process.host)
 
