@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 
 from psycopg_pool import ConnectionPool
 
@@ -38,57 +38,48 @@ class Decision:
     resets_at: float
 
 
-@dataclass(frozen=True)
+@dataclass
 class Usage:
+    """One tenant's row."""
+
     tenant: str
     epoch: int
     resets_at: float
     used: int
 
 
-class Counter:
-    """One tenant's row, with a copy in memory."""
-
-    def __init__(self, tenant: str) -> None:
-        self._tenant = tenant
-        self._usage: Usage | None = None
-
-    def read(self) -> Usage:
-        if self._usage is None:  # The new epoch stops the writes of all earlier owners.
-            with pool.connection() as connection:
-                [row] = connection.execute(CLAIM, [self._tenant])
-            self._usage = Usage(*row)
-        return self._usage
-
-    def write(self, usage: Usage) -> None:
-        self._usage = None  # After a failure, only the database knows what the row contains.
-        with pool.connection() as connection:
-            if connection.execute(SAVE, asdict(usage)).rowcount == 0:
-                raise RuntimeError(f"another worker has claimed {self._tenant!r}: try again")
-        self._usage = usage
-
-
 @contextmanager
-def open_counter(tenant: str) -> Iterator[Counter]:
-    yield Counter(tenant)  # Each call saves its own change, so there is nothing to do afterwards.
+def open_counter(tenant: str) -> Iterator[Usage]:
+    with pool.connection() as connection:  # The new epoch stops the writes of all earlier owners.
+        [row] = connection.execute(CLAIM, [tenant])
+    yield Usage(*row)  # Each call saves its own change, so there is nothing to do afterwards.
 
 
 counters = TENANTS.implement(open_counter)
 
 
+def save(usage: Usage) -> None:
+    try:
+        with pool.connection() as connection:
+            if connection.execute(SAVE, asdict(usage)).rowcount == 0:
+                raise RuntimeError(f"another worker has claimed {usage.tenant!r}: try again")
+    except BaseException:
+        counters.close(usage.tenant)  # Now only the database knows what the row contains.
+        raise
+
+
 @remote(shards=TENANTS)
 def hit(tenant: str) -> Decision:
     """Count a request, unless the tenant has reached its limit. Refusals cost no query."""
-    counter = counters[tenant]
-    usage = counter.read()
+    usage = counters[tenant]
     if time.time() >= usage.resets_at:
-        usage = replace(usage, resets_at=time.time() + WINDOW, used=0)
+        usage.resets_at, usage.used = time.time() + WINDOW, 0
 
     if usage.used >= LIMIT:
         return Decision(allowed=False, remaining=0, resets_at=usage.resets_at)
 
-    usage = replace(usage, used=usage.used + 1)
-    counter.write(usage)
+    usage.used += 1
+    save(usage)
     return Decision(allowed=True, remaining=LIMIT - usage.used, resets_at=usage.resets_at)
 
 

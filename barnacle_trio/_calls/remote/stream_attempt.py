@@ -164,9 +164,9 @@ class StreamAttempt:
         """Enforce the timeout, also while nobody reads. The items can outlast the job."""
         with scope:
             await trio.sleep_until(deadline)
-            self._end_job()
             if not self._inbox.ended:
-                self.time_out()
+                self.time_out()  # First, because the job knows what it has waited for.
+            self._end_job()
 
     def _is_start(self, message: Any) -> bool:
         match message:

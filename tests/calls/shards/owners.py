@@ -48,6 +48,14 @@ def key_of(owner, among, shards=TENANTS):
     return next(keys_of(owner, among, shards))
 
 
+def neighbours_of(owner, among, shards=TENANTS):
+    """Return two keys of one shard that ``owner`` gets among these workers."""
+    keys = keys_of(owner, among, shards)
+    first = next(keys)
+    shard_of = shards._keys.shard_of
+    return first, next(key for key in keys if shard_of(key) == shard_of(first))
+
+
 def snapshot(node, shards=TENANTS):
     return take_snapshot(node._runtime.shard_owners[shards.name])
 
