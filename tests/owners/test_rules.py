@@ -146,7 +146,7 @@ async def test_callers_that_vanish_stop_no_worker(autojump_clock, open_cluster):
 @pytest.mark.parametrize(
     ("strategy", "remedy"),
     [
-        (epmd, "when this node restarts with a list that omits them"),
+        (epmd, "when you remove them from the list or set allow_minority"),
         (registry, "when discovery has omitted them for 60 s"),
         (peers_of, "when this node restarts"),
     ],

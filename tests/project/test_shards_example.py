@@ -4,10 +4,12 @@ import importlib.util
 import re
 import shlex
 import sys
-from dataclasses import replace
+from functools import partial
 
 import pytest
 
+from barnacle_trio import RemoteError
+from barnacle_trio.testing import open_memory_nodes
 from tests.support.cli_lab import command, environ
 from tests.support.cluster_history import both_ways
 from tests.support.postgres_server import postgres_cluster
@@ -40,38 +42,37 @@ async def example(database, monkeypatch):
         yield module
 
 
-def count(counter):
-    usage = counter.read()
-    counter.write(replace(usage, used=usage.used + 1))
-    return counter.read().used
+@pytest.fixture
+async def owners(example, nursery):
+    """Yield two functions that count a request, on two workers that each own all keys."""
+
+    async def count(node):
+        return example.LIMIT - (await node.run(example.hit, "acme")).remaining
+
+    async with open_memory_nodes("old@memory", "new@memory") as nodes:
+        for node in nodes:
+            await nursery.start(node.serve, example.counters, example.hit)
+        yield [partial(count, node) for node in nodes]
 
 
 @pytest.mark.slow
-async def test_stale_owner_cannot_write(example, database):
-    old, new = example.Counter("acme"), example.Counter("acme")
-    assert [count(old), count(new), count(new)] == [1, 2, 3]
-    with pytest.raises(RuntimeError, match="another worker has claimed 'acme'"):
-        count(old)
+async def test_stale_owner_cannot_write_until_it_has_loaded_the_row_again(owners, database):
+    old, new = owners
+    assert [await old(), await new(), await new()] == [1, 2, 3]
+    with pytest.raises(RemoteError, match="another worker has claimed 'acme'"):
+        await old()
     assert await database.execute("SELECT used FROM usage") == [(3,)]
+    assert await old() == 4
 
 
 @pytest.mark.slow
-async def test_owner_recovers_from_a_late_claim_of_a_stale_owner(example):
-    old, new = example.Counter("acme"), example.Counter("acme")
-    assert [count(new), count(old)] == [1, 2]
-    with pytest.raises(RuntimeError):
-        count(new)
-    assert count(new) == 3
-
-
-@pytest.mark.slow
-async def test_count_continues_after_a_restart_of_the_database(example, database):
-    counter = example.Counter("acme")
-    assert count(counter) == 1
+async def test_count_continues_after_a_restart_of_the_database(example, owners, database):
+    count, _other = owners
+    assert await count() == 1
     await database.stop()
     await database.start()
     example.pool.timeout = 30  # The machine may be busy.
-    assert count(counter) == 2
+    assert await count() == 2
 
 
 @pytest.mark.slow

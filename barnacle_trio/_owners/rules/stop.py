@@ -68,7 +68,7 @@ class Stop(NamedTuple):
     @property
     def _other_end_of_minority(self) -> str:
         if self.listing.is_fixed:
-            return "when this node restarts with a list that omits them"
+            return "when you remove them from the list or set allow_minority"
         if self.listing.is_registry:
             return f"when discovery has omitted them for {self.listing.prune_after:g} s"
         return "when this node restarts"
