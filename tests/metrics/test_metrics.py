@@ -365,7 +365,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 20
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 21
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 

@@ -2,6 +2,7 @@
 
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 from playwright.sync_api import expect
 
@@ -47,13 +48,26 @@ class Cluster:
             output, _ = process.communicate()
         return process.returncode, output
 
-    def open_page_command(self, name):
-        """Serve a node's page with ``barnacle page --control``, and open it."""
-        arguments = ("page", name, "--control", "--port", "0")
+    def start_barnacle(self, *arguments):
+        """Start the command in the background. It is killed when the test ends."""
         process = self._stack.enter_context(self._start_command(*arguments))
         self._stack.callback(process.kill)
+        return process
+
+    def open_page_command(self, name):
+        """Serve a node's page with ``barnacle page --control``, and open it."""
+        process = self.start_barnacle("page", name, "--control", "--port", "0")
         self._token = TOKEN
         self.shop.url = f"{process.stdout.readline().strip()}/"
+        return self.open_tab()
+
+    def open_worker(self, *arguments):
+        """Run ``barnacle serve --page``, and open that page."""
+        address = f"127.0.0.1:{free_port()}"
+        process = self.start_barnacle("serve", *arguments, "--page", address)
+        assert any("the page is at" in line for line in process.stdout)
+        self._token = TOKEN
+        self.shop = SimpleNamespace(url=f"http://{address}/")
         return self.open_tab()
 
     def _start_command(self, *arguments):

@@ -16,8 +16,9 @@ import trio
 from barnacle_trio._base.errors import ConnectError, ProcessDown, RemoteError, printable
 from barnacle_trio._calls.jobs.dispatcher import REPORT_INTERVAL
 from barnacle_trio._calls.jobs.job import JobTimeoutError, Overloaded
-from barnacle_trio._calls.jobs.protocol import BacklogReport
+from barnacle_trio._calls.jobs.protocol import SCOPE, BacklogReport
 from barnacle_trio._calls.jobs.submitter import Submitter
+from barnacle_trio._calls.shards.protocol import keyed_group
 from barnacle_trio._calls.table.counters import (
     STEP_SECONDS,
     WINDOW_SECONDS,
@@ -29,12 +30,12 @@ from barnacle_trio._calls.table.counters import (
 )
 from barnacle_trio._calls.table.outages import MIN_STALL_SECONDS, OUTAGE_STALL_SECONDS
 from barnacle_trio._calls.table.report import (
-    KEY_CAUSE,
     MAX_NUMBER,
     MAX_SIGNATURE_CHARS,
     SUCCESS_LIFETIME,
     Activity,
     Declared,
+    KeyWaits,
     Queue,
     Report,
 )
@@ -63,6 +64,7 @@ class FunctionStatistics:
         self.served: dict[str, ServedFunction] = {}
         self.submitters: dict[Submitter, str] = {}  # With the name of the function.
         self._host = host
+        self._definitions: dict[str, Definition] = {}  # Of those that are served.
 
     @contextmanager
     def serving(self, definition: Definition, slots: int, batch: int) -> Iterator[ServedFunction]:
@@ -76,10 +78,11 @@ class FunctionStatistics:
         running = self._host.executors.running
         self.served[name] = ServedFunction(declared, batch, self.counters[name], running)
         self.served[name].is_stream = definition.signature.is_stream
+        self._definitions[name] = definition
         try:
             yield self.served[name]
         finally:
-            del self.served[name]
+            del self.served[name], self._definitions[name]
 
     def record_outcome(self, definition: Definition, error: BaseException | None = None) -> None:
         """Count a finished call or stream that this node made, by the kind of its outcome."""
@@ -116,10 +119,9 @@ class FunctionStatistics:
             served.declared = served.declared._replace(slots=served.worker.slots)  # They can grow.
             row = served.activity(served.worker, calls[served.worker.name], now)
             held = served.worker.held_jobs(now)
-            if held.cause is not None:
-                row = row._replace(problems=[*row.problems, (KEY_CAUSE, held.cause)])
+            row = row._replace(key_waits=self._key_waits(row.name, served.worker, held.length, now))
             is_active = row.used_slots or row.run_times or row.cancelled or row.stuck_calls
-            has_news = row.problems or row.consecutive_errors
+            has_news = row.problems or row.consecutive_errors or row.key_waits
             if is_active or has_news or row.has_succeeded(SUCCESS_LIFETIME):
                 activity.append(row)
             queues.append(Queue(row.name, self._host.name, "worker", held.length, held.waited, 0))
@@ -129,6 +131,22 @@ class FunctionStatistics:
         declared = [served.declared for served in self.served.values()]
         report = Report.create(declared, activity, [q for q in queues if q.length or q.abandoned])
         return report._replace(is_draining=self._host.processes.phase.is_out_of_service)
+
+    def _key_waits(self, name: str, worker: JobWorker, held: int, now: float) -> KeyWaits | None:
+        """Describe what a function's calls wait for, if it has keys. ``held`` of them wait here."""
+        definition = self._definitions[name]
+        if definition.shards is None:
+            return None
+
+        owner = self._host.shard_owners[definition.shards.name]
+        group = keyed_group(worker.name, definition.shards.name)
+        servers = {pid.node.name for pid in self._host.groups.scope(SCOPE).counts(group)}
+        is_wanted = held > 0 or any(session.reservation.demand for session in worker.sessions)
+        return KeyWaits(
+            is_wanted and worker.used_slots >= worker.slots,
+            *owner.busy.last_cause(definition.label, now),
+            next((node for node in owner.view.workers if node not in servers), ""),
+        )
 
     def _own_queues(self, now: float) -> Iterator[Queue]:
         """Yield a `Queue` for each function, with the calls of it that wait on this node."""

@@ -65,8 +65,18 @@ class BusyKeys:
         waits = (wait for wait in self._waits.values() if now < wait.seen_at + LIFETIME)
         return sorted(waits, key=attrgetter("since"))
 
+    def last_cause(self, function: str, now: float) -> tuple[str, float]:
+        """Return the cause of a function's longest current wait, or else of its last recent one.
+
+        The second value is the seconds since that wait has ended. Without one, the cause is empty.
+        """
+
+        def age(wait: Wait) -> float:
+            return max(0.0, now - wait.seen_at - LIFETIME)
+
+        waits = (w for w in self._waits.values() if w.function == function)
+        wait = min(waits, key=lambda wait: (age(wait), wait.since), default=None)
+        return ("", 0.0) if wait is None or age(wait) > WINDOW_SECONDS else (wait.cause, age(wait))
+
     def cause_for(self, function: str, now: float) -> str | None:
-        """Return the cause of a function's longest current wait, or else of its last recent one."""
-        waits = (*self.current(now), *reversed(self._waits.values()))
-        wait = next((wait for wait in waits if wait.function == function), None)
-        return wait.cause if wait is not None and now < wait.seen_at + WINDOW_SECONDS else None
+        return self.last_cause(function, now)[0] or None

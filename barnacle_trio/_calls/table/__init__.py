@@ -3,5 +3,6 @@
 Each node counts its own calls (`counters.py`), and describes them in a report (`report.py`). The
 node that is asked for the table collects the reports of its peers, in
 `_node/monitoring/function_survey.py`. It merges them (`merge.py`), with the problems that
-`outages.py` finds. `render.py` prepares the table for the terminal and the live page.
+`outages.py` finds, and the causes in `key_waits.py`. `render.py` prepares the table for the
+terminal and the live page.
 """

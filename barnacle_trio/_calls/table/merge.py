@@ -8,14 +8,8 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import percentile
-from .outages import (
-    describe_cancellations,
-    describe_counts,
-    find_outages,
-    key_wait,
-    name_nodes,
-    stall,
-)
+from .key_waits import MORE_SLOTS, describe_key_waits, may_lack_slots
+from .outages import describe_cancellations, describe_counts, find_outages, name_nodes, stall
 from .report import MAX_FUNCTIONS, Activity, Declared, Lost, Queue, Report
 
 SCHEMA_VERSION = 1
@@ -131,13 +125,15 @@ def _row(name: str, function: _Function, draining: set[str], silent: Set[str]) -
         row |= dict.fromkeys(("slots", "used_slots", "calls_per_s", "errors", "stuck_calls"))
 
     logged = _logged_problems(function.activity)
-    outage = find_outages(row, function.activity, abandoned)
+    has_versions = len(signatures) > 1
+    outage = find_outages(row, function.activity, abandoned, has_versions=has_versions)
     in_service = set(function.workers) - draining
     is_silent = in_service and in_service <= silent
     if is_silent:
         outage["timeouts"] = "no worker responds: each is cut off, frozen, or blocks its event loop"
-    cause = key_wait(function.activity) or stall(row, function.activity)
-    advice = cause or "add workers, or raise max_concurrent"
+    advice = describe_key_waits(function.activity, has_versions=has_versions)
+    if advice is None and may_lack_slots(function.activity):
+        advice = stall(row, function.activity) or MORE_SLOTS
     is_out_of_service = function.workers and not in_service
     problems = {
         "lost": None if in_service else _lost_problem(function.losses),

@@ -9,7 +9,8 @@ from typing import Any
 
 from barnacle_trio._status.conditions import format_duration
 from .counters import WINDOW_SECONDS
-from .report import FAILING_STREAK, KEY_CAUSE, SUCCESS_LIFETIME, Activity
+from .key_waits import MORE_SLOTS, describe_key_waits
+from .report import FAILING_STREAK, SUCCESS_LIFETIME, Activity
 
 # The shares of calls that go wrong, above which there is a problem, and below which there is none.
 FAILING_SHARE = 0.5
@@ -22,9 +23,12 @@ OUTAGE_STALL_SECONDS = 30.0
 
 
 def find_outages(
-    row: Mapping[str, Any], activity: Mapping[str, Activity], abandoned: int
+    row: Mapping[str, Any], activity: Mapping[str, Activity], abandoned: int, *, has_versions: bool
 ) -> dict[str, str]:
-    """Return the problems. ``abandoned`` counts the calls that were given up while they waited."""
+    """Return the problems. ``abandoned`` counts the calls that were given up while they waited.
+
+    ``has_versions`` says whether the signatures of the workers differ.
+    """
     if not row["workers"] and abandoned >= MIN_CALLS:
         text = f"{abandoned} calls were given up in the last minute, and no node serves it"
         return {"timeouts": text}
@@ -34,12 +38,14 @@ def find_outages(
         activity = {node: worker._replace(timeouts=0) for node, worker in activity.items()}
         shared = {}
     else:
-        shared = _shared_outage(row, activity)
+        shared = _shared_outage(row, activity, has_versions=has_versions)
     problems = shared | _failure_streak(activity) | _failing_worker(activity)
     return problems or _shared_streak(activity)
 
 
-def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> dict[str, str]:
+def _shared_outage(
+    row: Mapping[str, Any], activity: Mapping[str, Activity], *, has_versions: bool
+) -> dict[str, str]:
     """Describe a function whose calls mostly go wrong, over all its workers."""
     workers = activity.values()
     is_stalled = _stall_seconds(row, activity) > OUTAGE_STALL_SECONDS
@@ -58,7 +64,8 @@ def _shared_outage(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> 
     if errors:
         advice.append(_advise_on_errors(nodes))
     if timeouts:
-        advice.append(key_wait(activity) or stall(row, activity) or _describe_timeouts(activity))
+        cause = _describe_key_timeouts(activity, has_versions=has_versions) or stall(row, activity)
+        advice.append(cause or _describe_timeouts(activity))
     return _problem(errors, timeouts, calls, name_nodes(nodes), f": {'; '.join(advice)}")
 
 
@@ -190,26 +197,26 @@ def name_nodes(nodes: Sequence[str]) -> str:
     return nodes[0] + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
 
 
+def _describe_key_timeouts(activity: Mapping[str, Activity], *, has_versions: bool) -> str | None:
+    slowest = max(activity.values(), key=lambda worker: worker.own_timeouts)
+    # A call that waits for another version never reaches a worker.
+    cause = describe_key_waits(activity, has_versions=has_versions and not slowest.own_timeouts)
+    if cause and slowest.timeout_location:
+        return f"{cause}; at a timeout, a call was in {slowest.timeout_location}"
+    return cause
+
+
 def _describe_timeouts(activity: Mapping[str, Activity]) -> str:
     node, worker = max(activity.items(), key=lambda item: item[1].cancelled)
     if worker.cancelled > worker.successes or not any(w.is_overloaded for w in activity.values()):
         return _where(node, worker)
     doubt = f", unless calls hang in {worker.timeout_location}" if worker.timeout_location else ""
-    return f"add workers, or raise max_concurrent{doubt}"
+    return MORE_SLOTS + doubt
 
 
 def _where(node: str, worker: Activity) -> str:
     location = f", in {worker.timeout_location}" if worker.timeout_location else ""
     return f"calls on {node} run until they are given up{location}"
-
-
-def key_wait(activity: Mapping[str, Activity]) -> str | None:
-    """Name a key for which calls wait. More workers or slots would not help them."""
-    for node in sorted(activity):
-        for kind, text in activity[node].problems:
-            if kind == KEY_CAUSE:
-                return f"on {node}, calls wait for {text}"
-    return None
 
 
 def stall(row: Mapping[str, Any], activity: Mapping[str, Activity]) -> str | None:

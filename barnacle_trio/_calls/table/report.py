@@ -18,8 +18,6 @@ MAX_NUMBER = 10**15
 # this many seconds. So an idle worker is reported for that long.
 FAILING_STREAK = 5
 SUCCESS_LIFETIME = 3600.0
-# In `Activity.problems`, the kind that says what calls by key wait for, if not for slots.
-KEY_CAUSE = "key"
 
 _DIGEST = re.compile("[0-9a-f]{16}")
 
@@ -32,6 +30,15 @@ class Declared(NamedTuple):
     slots: int
 
 
+class KeyWaits(NamedTuple):
+    """What the calls of a function with ``shards`` wait for, as one of its workers sees it."""
+
+    lacks_slots: bool = False
+    cause: str = ""  # Completes "calls wait for". It is that of the longest or the last wait.
+    age: float = 0.0  # The seconds since that wait ended.
+    lacking_owner: str = ""  # A node that has some of the shards, but not the function.
+
+
 class Activity(NamedTuple):
     """The load of a function that the node serves. ``stuck_*`` describe the oldest stuck call.
 
@@ -41,7 +48,7 @@ class Activity(NamedTuple):
     ``stall_seconds`` is the time for which calls have run without any ending, and
     ``stall_location`` the line of the oldest. Unlike ``errors``, ``consecutive_errors`` and
     ``failures`` count a batch once. The first and the last error are those of
-    ``consecutive_errors``.
+    ``consecutive_errors``. Only a function with ``shards`` has ``key_waits``.
     """
 
     name: str
@@ -68,6 +75,7 @@ class Activity(NamedTuple):
     is_overloaded: bool = False
     seconds_since_first_error: float = 0.0
     seconds_since_last_error: float = MAX_NUMBER
+    key_waits: KeyWaits | None = None
 
     @property
     def runs(self) -> int:
@@ -189,7 +197,7 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
             rows = _rows(fields["declared"], MAX_FUNCTIONS, _text, _text, _count)
             declared = [Declared(*row) for row in rows]
 
-        rows = _rows(fields["activity"], max_rows, *_ACTIVITY_COLUMNS)
+        rows = _rows(fields["activity"], max_rows, *_ACTIVITY_COLUMNS, optional=1)
         activity = [Activity(*row) for row in rows]
         rows = _rows(fields["queues"], max_rows, _text, _text, _text, _count, _number, _count)
         queues = [Queue(*row) for row in rows]
@@ -209,12 +217,16 @@ def decode_report(data: bytes, known: Mapping[str, Sequence[Declared]], max_rows
         raise ValueError("malformed report") from error
 
 
-def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any]) -> list[Any]:
-    """Check each value with the function for its column. A later release may add columns."""
+def _rows(rows: Any, max_rows: int, *columns: Callable[[Any], Any], optional: int = 0) -> list[Any]:
+    """Check each value with the function for its column.
+
+    A later release may add columns, and an earlier one lacks the last ``optional`` ones.
+    """
     if type(rows) is not list or len(rows) > max_rows:
         raise ValueError(f"expected a list of at most {max_rows} rows")
-    if any(len(row) < len(columns) for row in rows):
-        raise ValueError(f"expected {len(columns)} values in each row")
+    required = len(columns) - optional
+    if any(len(row) < required for row in rows):
+        raise ValueError(f"expected {required} values in each row")
     return [[check(value) for check, value in zip(columns, row, strict=False)] for row in rows]
 
 
@@ -224,6 +236,10 @@ def _run_times(rows: Any) -> list[tuple[float, int]]:
 
 def _problems(rows: Any) -> tuple[tuple[str, str], ...]:
     return tuple((kind, text) for kind, text in _rows(rows, MAX_PROBLEMS, _text, _text))
+
+
+def _key_waits(row: Any) -> KeyWaits | None:
+    return None if row is None else KeyWaits(*_rows([row], 1, bool, _text, _number, _text)[0])
 
 
 def _text(value: Any) -> str:
@@ -249,4 +265,5 @@ _ACTIVITY_COLUMNS = (
     *(_count, _number, _count, _text, _number, _text),  # consecutive_errors to stall_location
     *(_count, _count, _count, _count, bool, bool),  # failures to is_overloaded
     *(_number, _number),  # seconds_since_first_error and seconds_since_last_error
+    _key_waits,
 )

@@ -42,7 +42,7 @@ def function_metrics(statistics: FunctionStatistics, *, final: bool) -> Iterator
     samples = [_sample(name, used_slots.get(name, 0)) for name in served]
     yield _metric("gauge", "used_slots", "{slot}", "Slots that are in use.", samples)
 
-    text = "Calls that wait for a slot, on this node or at the callers of its workers."
+    text = "Calls that wait for a slot or a key, on this node or at the callers of its workers."
     yield _metric("gauge", "waiting", "{call}", text, [_sample(*item) for item in waiting.items()])
 
     samples = [_sample(*item) for item in longest_wait.items()]

@@ -10,6 +10,7 @@ from barnacle_trio._calls.table.report import (
     MAX_FUNCTIONS,
     Activity,
     Declared,
+    KeyWaits,
     Lost,
     Queue,
     Report,
@@ -30,6 +31,20 @@ def test_report_survives_encoding():
     assert decode_report(short, {REPORT.digest: [EMBED]}, 10) == REPORT
 
 
+def test_waits_for_keys_are_an_optional_column():
+    keyed = BUSY._replace(key_waits=KeyWaits(False, "the key 'acme'", 1.5, "old@h"))
+    report = Report.create([EMBED], [keyed], [QUEUE])
+    fields = json.loads(encode_report(report, with_declared=True))
+    assert decode_report(json.dumps(fields).encode(), {}, 10) == report
+
+    fields["activity"][0][-1] = [False, "too short"]
+    with pytest.raises(ValueError, match="expected 4 values"):
+        decode_report(json.dumps(fields).encode(), {}, 10)
+
+    fields["activity"][0].pop()  # A node of 3.0.0 sends this.
+    assert decode_report(json.dumps(fields).encode(), {}, 10) == REPORT
+
+
 def test_problem_with_long_paths_keeps_its_end():
     text = f"a call in {'/folder' * 40} waits for one in {'/folder' * 40}: raise max_concurrent"
     report = Report.create([EMBED], [BUSY._replace(problems=[("deadlock", text)])], [])
@@ -44,7 +59,7 @@ def test_problem_with_long_paths_keeps_its_end():
         {"declared": None},
         {"declared": [[1, "", 1]]},
         {"declared": [EMBED] * (MAX_FUNCTIONS + 1)},
-        {"activity": [BUSY[:-1]]},
+        {"activity": [BUSY[:-2]]},
         {"activity": [BUSY._replace(rate=float("nan"))]},
         {"activity": [BUSY._replace(errors=10**400)]},
         {"activity": [BUSY._replace(run_times=[(1, 1)] * 100)]},
