@@ -5,9 +5,10 @@ A seed decides the cluster and its faults, and repeats its run exactly. The inva
 - There is one running owner, outside the limits that the manual states.
 - Unless a fault is severe, no owner is cancelled, and no update of a key is lost.
 - While the cluster is healthy, everything soon gets an owner.
+- Shards also keep the rules in `counters.py`.
 
-`schedule.py` runs one seed. `workloads.py` has the nodes' programs, `faults.py` the faults, and
-`limits.py` the stated limits.
+`schedule.py` runs one seed. `workloads.py` and `counters.py` have the nodes' programs, `faults.py`
+the faults, and `limits.py` the stated limits.
 """
 
 import json

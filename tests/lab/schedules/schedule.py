@@ -12,14 +12,17 @@ import trio
 from trio.testing import MockClock
 
 from tests.lab.calls.replay import make_deterministic
+from tests.lab.schedules.counters import Counters, ListUnavailableError
 from tests.lab.schedules.faults import PROFILES, Faults
 from tests.lab.schedules.limits import find_limit
-from tests.lab.schedules.workloads import MAX_PAUSE, WORKLOADS
+from tests.lab.schedules.workloads import MAX_PAUSE, Contenders
 from tests.lab.simulation import open_simulation
 from tests.lab.simulation.cluster import CURRENT_HOST
 from tests.support.few_shards import few_shards
 
 logger = logging.getLogger("lab")
+
+WORKLOADS = {"contenders": Contenders, "shards": Counters}
 
 # All durations are in seconds.
 START_TIME = 8  # The faults begin after this time.
@@ -114,7 +117,8 @@ class Log(logging.Handler):
         witness = self._schedule.witness
         if not witness.is_closed:
             self.lines.append(f"{witness.now:8.3f} {CURRENT_HOST.get():1}  {self.format(record)}")
-            if record.levelno >= logging.ERROR and record.exc_info:
+            is_unexpected = record.exc_info and record.exc_info[0] is not ListUnavailableError
+            if record.levelno >= logging.ERROR and is_unexpected:
                 self.errors.append(f"an exception was logged: {record.getMessage()}")
 
 
