@@ -5,6 +5,7 @@ name of a `Commands` method and its arguments. Each output line is the JSON resu
 """
 
 import json
+import math
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -55,6 +56,16 @@ async def visit(key: int, further_keys: list[int]) -> list[str]:
     return [NAME, *await node.run(visit, further_keys[0], further_keys[1:])]
 
 
+is_holding, may_return = trio.Event(), trio.Event()
+
+
+@remote(name="hold", shards=TENANTS)
+async def hold(key: int) -> str:
+    is_holding.set()
+    await may_return.wait()
+    return NAME
+
+
 @remote(name="open_keys", covers=TENANTS)
 async def open_keys() -> list[int]:
     return sorted(tenants)
@@ -72,6 +83,7 @@ class Commands:
         self._releases = {}
         self._lost_locks = []
         self._singleton_starts = 0
+        self._hold_results = []
 
     async def connect(self, peer):
         await self._node.connect(peer)
@@ -129,7 +141,7 @@ class Commands:
     # -- Functions ---------------------------------------------------------------------------------
 
     async def serve(self):
-        functions = (tenants, owner, stream_owner, visit, open_keys, worker_name)
+        functions = (tenants, owner, stream_owner, visit, hold, open_keys, worker_name)
         await self._nursery.start(self._node.serve, *functions)
 
     async def owners(self, keys):
@@ -149,6 +161,23 @@ class Commands:
             return await self._node.run(visit, key, list(further_keys))
         except RemoteError as error:
             return str(error)
+
+    async def start_holding(self, key):
+        """Start a call that keeps its key busy, until its worker gets `end_holding`."""
+
+        async def call():
+            self._hold_results.append(await self._node.run(hold.options(timeout=math.inf), key))
+
+        self._nursery.start_soon(call)
+
+    async def wait_until_holding(self):
+        await is_holding.wait()
+
+    async def end_holding(self):
+        may_return.set()
+
+    async def hold_results(self):
+        return self._hold_results
 
     async def open_keys(self):
         return await self._node.run_all(open_keys)

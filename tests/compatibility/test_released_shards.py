@@ -1,14 +1,18 @@
 """A worker of a release and one of today's package share the keys of one `Shards`."""
 
+import json
 from hashlib import sha256, shake_128
+from itertools import count
 
 import pytest
+import trio
 
 from barnacle_trio.etf import encode
 from tests.compatibility.node_process import TIMEOUT_SECONDS
-from tests.compatibility.releases import BOTH_DIRECTIONS, COMMAND, MARKS
+from tests.compatibility.releases import BOTH_DIRECTIONS, COMMAND, MARKS, RELEASES, TODAY
 
-pytestmark = [*MARKS, pytest.mark.parametrize("versions", BOTH_DIRECTIONS, ids="-".join)]
+pytestmark = MARKS
+in_both_directions = pytest.mark.parametrize("versions", BOTH_DIRECTIONS, ids="-".join)
 
 KEYS = list(range(200))
 
@@ -22,9 +26,13 @@ async def wait_for_placement(*workers):
     return expected
 
 
+def shard_of(key):
+    return int.from_bytes(sha256(encode(key)[1:]).digest()[:2]) % 1024
+
+
 def placed_on(names, key):
     """Return the worker of a key, as `docs/internals/protocol.md` defines it for all versions."""
-    shard = int.from_bytes(sha256(encode(key)[1:]).digest()[:2]) % 1024
+    shard = shard_of(key)
 
     def score(name):
         return shake_128(f"{name}\0tenants".encode()).digest(4 * shard + 4)[-4:]
@@ -47,6 +55,7 @@ async def check_calls(caller, other, owners):
     }
 
 
+@in_both_directions
 async def test_keys_move_to_the_other_version_and_back(open_owner, run_version, versions):
     async def command(*arguments):
         async with run_version(versions[0], COMMAND, *arguments) as program:
@@ -74,3 +83,60 @@ async def test_keys_move_to_the_other_version_and_back(open_owner, run_version, 
     await second.program.kill()
     await first.wait_for([], "peers")
     await wait_for_placement(first)
+
+
+@in_both_directions
+async def test_calls_wait_for_a_busy_key(open_owner, run_version, versions):
+    """Today's nodes tell each other why calls wait, and a release must ignore that."""
+
+    async def command(*arguments):
+        async with run_version(versions[1], COMMAND, *arguments, worker.name) as program:
+            result = await program.end(None, TIMEOUT_SECONDS)
+        assert result.code in (0, 3), result  # A long wait is a problem.
+        assert not result.err
+        return result.out
+
+    async def count_waiting():
+        table = json.loads(await command("functions", "--json"))
+        return sum(row["waiting"] for row in table["functions"])
+
+    worker, caller = await open_owner(versions[0]), await open_owner(versions[1], "hidden")
+    await caller.run("connect", worker.name)
+    await worker.run("serve")
+    await worker.run("start_holding", 0)
+    await worker.run("wait_until_holding")
+
+    # The first call waits at the worker, and the others behind it at the caller.
+    for _ in range(3):
+        await caller.run("start_holding", 0)
+    with trio.fail_after(TIMEOUT_SECONDS):
+        while await count_waiting() < 2:
+            pass
+    assert "tenants: 1024 owned here" in await command("status")
+
+    await worker.run("end_holding")
+    await caller.wait_for([worker.name] * 3, "hold_results")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_release_calls_a_shard_whose_move_waits_for_a_long_call(open_owner, release):
+    first, second = await open_owner(TODAY), await open_owner(TODAY)
+    caller = await open_owner(release, "hidden")
+    for node, peer in (first, second), (caller, first), (caller, second):
+        await node.run("connect", peer.name)
+    await first.run("serve")
+
+    moving = (key for key in count() if placed_on([first.name, second.name], key) == second.name)
+    key = next(moving)
+    other = next(other for other in moving if shard_of(other) != shard_of(key))
+    neighbour = next(other for other in moving if shard_of(other) == shard_of(key))
+    await caller.run("start_holding", key)
+    await first.run("wait_until_holding")
+
+    await second.run("serve")
+    await caller.wait_for([second.name], "owners", [other])
+    assert await caller.run("owners", [neighbour]) == [first.name]
+
+    await first.run("end_holding")
+    await caller.wait_for([first.name], "hold_results")
+    await caller.wait_for([second.name] * 2, "owners", [key, neighbour])

@@ -2,9 +2,11 @@
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from barnacle_trio import current_node, open_node, remote
 from tests.calls.shards.keyed_cluster import TENANTS, key_of, where
@@ -12,6 +14,7 @@ from tests.project.test_elixir_remote import compiled, elixir, environment  # no
 from tests.project.test_gleam import binary, call, open_gleam, project, run  # noqa: F401
 from tests.support.beam import COOKIE, unique
 from tests.support.few_shards import few_shards
+from tests.support.process import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +28,21 @@ async def refuse(tenant: str) -> None:
 async def places(tenant: str) -> AsyncIterator[str]:
     for _ in range(3):
         yield str(current_node().name)
+
+
+class LongCall:
+    """``function`` keeps its key busy until ``may_end`` is set."""
+
+    def __init__(self):
+        self.has_started, self.may_end, self.has_ended = trio.Event(), trio.Event(), trio.Event()
+
+        @remote(shards=TENANTS)
+        async def hold(tenant: str) -> None:
+            self.has_started.set()
+            await self.may_end.wait()
+            self.has_ended.set()
+
+        self.function = hold
 
 
 @pytest.fixture
@@ -56,6 +74,59 @@ async def test_elixir_may_ask_any_worker(workers, elixir):  # noqa: F811
             assert {{:error, error}} = Python.run(:where, [7], [], node: node)
             assert error.message =~ "tenant: expected"
         """)
+
+
+@pytest.mark.parametrize("asked", ["owner", "other"])
+async def test_call_runs_to_its_end_after_elixir_has_timed_out(workers, elixir, nursery, asked):  # noqa: F811
+    long_call = LongCall()
+    for node in (workers.other, workers.owner):
+        await nursery.start(node.serve, long_call.function)
+
+    async def time_out(function):
+        await elixir.check(f"""
+            options = [node: :"{getattr(workers, asked).name}", timeout: 200]
+            assert {{:error, %{{reason: :timeout}}}} =
+                     Python.run(:{function}, ["{workers.key}"], [], options)
+        """)
+
+    with trio.fail_after(WAIT_TIMEOUT):
+        while not long_call.has_started.is_set():  # A busy machine may not start it in time.
+            await time_out("hold")
+    await time_out("where")  # The key is still busy.
+
+    long_call.may_end.set()
+    assert await workers.other.run(where, workers.key) == workers.owner.name
+    assert long_call.has_ended.is_set()
+
+
+async def test_elixir_calls_a_shard_whose_move_waits_for_a_long_call(workers, elixir, nursery):  # noqa: F811
+    holder, joiner, long_call = workers.other, workers.owner, LongCall()
+    shard_of = TENANTS._keys.shard_of
+    shard = shard_of(workers.key)
+    neighbour = next(key for key in map(str, count()) if shard_of(key) == shard)
+    moving = (key_of(joiner, holder, skip=skip) for skip in count())
+    other = next(key for key in moving if shard_of(key) != shard)
+
+    async def wait_for_move(key):
+        with trio.fail_after(WAIT_TIMEOUT):
+            while await holder.run(where, key) != joiner.name:
+                pass
+
+    await joiner.cordon()
+    await nursery.start(holder.serve, long_call.function)
+    nursery.start_soon(holder.run, long_call.function, workers.key)
+    await long_call.has_started.wait()
+    await joiner.uncordon()
+    await wait_for_move(other)
+
+    for node in (holder, joiner):
+        await elixir.check(f"""
+            assert Python.run!(:where, ["{neighbour}"], [], node: :"{node.name}") == "{holder.name}"
+        """)
+
+    long_call.may_end.set()
+    await wait_for_move(neighbour)
+    assert long_call.has_ended.is_set()
 
 
 async def test_gleam_may_ask_any_worker(workers, project, mapper):  # noqa: F811
