@@ -45,6 +45,7 @@ NAMES_BY_KIND = {
         "barnacle_shards_crashing_keys",
         "barnacle_shards_hand_over_delay_seconds",
         "barnacle_shards_open_keys",
+        "barnacle_shards_problems",
         "barnacle_singletons",
         "barnacle_slowest_answer_seconds",
         "barnacle_start_timestamp_seconds",

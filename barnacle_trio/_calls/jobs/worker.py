@@ -162,7 +162,6 @@ class HeldJobs(NamedTuple):
 
     length: int = 0
     waited: float = 0.0  # The seconds of the longest wait.
-    cause: str | None = None  # What recent jobs have waited for, if not for slots.
 
 
 class JobWorker:

@@ -77,6 +77,3 @@ class BusyKeys:
         waits = (w for w in self._waits.values() if w.function == function)
         wait = min(waits, key=lambda wait: (age(wait), wait.since), default=None)
         return ("", 0.0) if wait is None or age(wait) > WINDOW_SECONDS else (wait.cause, age(wait))
-
-    def cause_for(self, function: str, now: float) -> str | None:
-        return self.last_cause(function, now)[0] or None

@@ -122,7 +122,7 @@ async def test_hand_over_is_named(autojump_clock):
 async def test_owner_that_cannot_run_the_calls_is_the_cause(autojump_clock, old, cause, count):
     async with open_cluster() as cluster:
         a, b = await start_workers(cluster, [old], [new_work])
-        caller = b
+        caller = await cluster.caller()
         for _ in range(count):
             start_call(cluster, caller, new_work, key_of(a, b), 3, priority=1)
 
