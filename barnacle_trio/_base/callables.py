@@ -30,7 +30,7 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 
 def is_async(function: Any) -> bool:
     """Return whether the argument is an async function or has an async ``__call__`` method."""
-    function = _unwrap_partial(function)
+    function = unwrap_partial(function)
     call_method = getattr(function, "__call__", None)  # noqa: B004 - the method itself is needed
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call_method)
 
@@ -43,7 +43,7 @@ def callable_problem(function: object) -> str | None:
     if not callable(function):
         return "cannot be called"
 
-    function = _unwrap_partial(function)
+    function = unwrap_partial(function)
     if isinstance(function, type):
         return "is a class"
     if inspect.isasyncgenfunction(function):
@@ -60,7 +60,7 @@ def async_callable_problem(function: object) -> str | None:
     if problem is not None or is_async(function):
         return problem
 
-    function = _unwrap_partial(function)
+    function = unwrap_partial(function)
     is_ordinary_def = (
         (inspect.isfunction(function) or inspect.ismethod(function))
         and function.__name__ != "<lambda>"
@@ -73,7 +73,7 @@ def async_callable_problem(function: object) -> str | None:
 
 def check_predicate(argument: str, predicate: object) -> None:
     """Raise `ConfigurationError` for an async predicate, whose result would always be true."""
-    if is_async(predicate) or inspect.isasyncgenfunction(_unwrap_partial(predicate)):
+    if is_async(predicate) or inspect.isasyncgenfunction(unwrap_partial(predicate)):
         raise ConfigurationError(
             f"{argument} must be a synchronous function, got the async function "
             f"{function_name(predicate)}: define it with `def`"
@@ -108,7 +108,7 @@ def accepts_one_argument(function: object) -> bool:
     return True
 
 
-def _unwrap_partial(function: Any) -> Any:
+def unwrap_partial(function: Any) -> Any:
     while isinstance(function, functools.partial):
         function = function.func
     return function
@@ -116,14 +116,8 @@ def _unwrap_partial(function: Any) -> Any:
 
 def function_name(function: object) -> str:
     """Return a function's name for logs. Its `repr` could reveal secrets in bound arguments."""
-    function = _unwrap_partial(function)
+    function = unwrap_partial(function)
     return printable(str(getattr(function, "__qualname__", type(function).__qualname__)))
-
-
-def full_name(function: object) -> str:
-    """Like `function_name`, with the function's module, which tells programs apart."""
-    module = getattr(_unwrap_partial(function), "__module__", None)
-    return printable(f"{module}.{function_name(function)}")
 
 
 def redacted_repr(value: object) -> str:

@@ -18,8 +18,8 @@ by key       `keys.py`, `key_parameter.py`          `keyed_serving.py`
 
 During a deployment, the two sides have different versions of a function. `binding.py` fits a call
 to the worker's version, or refuses it. It compares what `declaration.py` says about each: the
-parameters, the module (`module_name.py`) and the fields of records (`layouts.py`). `versions.py`
-remembers the version of each worker.
+parameters, the module and the fields of records (`layouts.py`). `versions.py` remembers the version
+of each worker.
 
 `tracing.py` creates spans, `propagation.py` carries context variables, `statistics.py` counts the
 calls, and `results.py` explains too large a result. `host.py` is what both sides need of a node.

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from barnacle_trio._base.errors import ConfigurationError, printable
 from barnacle_trio._base.forks import cached_property
+from barnacle_trio._calls.module_name import ANY_MODULE
 from barnacle_trio._conversion.api import Style, term_kinds
 from barnacle_trio.etf import Atom, DecodeError, Limits, decode, encode
 from .layouts import Layout, Records, Replacement, describe_records, find_replaced_field
@@ -15,7 +16,6 @@ from .signature import Signature
 MAX_DECLARATION_BYTES = 16 * 1024
 MAX_TEXT_CHARS = 500
 
-ANY_MODULE = "__main__"  # The module of a function from a prompt, which matches every module.
 RETURN = "return"  # Stands for the result, since no parameter can have this name.
 
 POSITIONAL_ONLY = Atom("positional_only")

@@ -19,6 +19,7 @@ from barnacle_trio._base.formatting import safe_repr
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.validation import check_choice, check_count, check_timeout
 from barnacle_trio._calls.jobs.pending import RetryPolicy
+from barnacle_trio._calls.module_name import module_name_of
 from barnacle_trio._conversion.api import Style
 from barnacle_trio._conversion.pydantic_classes import is_pydantic_field
 from .batches import call_as_batch, check_batchable, check_takes_lists
@@ -26,7 +27,6 @@ from .declaration import Declaration, declare
 from .exceptions import DeclaredExceptions, class_path
 from .implementation import POSITIONAL_KINDS, check_implementation
 from .keys import check_keyed_call, check_keyed_definition, check_keyed_serving
-from .module_name import module_name_of
 from .protocol import NAME_PREFIX
 from .signature import Signature
 from .source import Source, is_bare_wrapper, read_source

@@ -23,6 +23,7 @@ from barnacle_trio._execution.failure import Failure
 from .call import Call
 from .caller import Caller
 from .function import CallOptions, Definition
+from .handler import Served
 from .host import Host
 from .reading import RemoteStream
 from .stream_server import QueuedStreamServer
@@ -36,9 +37,10 @@ class KeyedServing:
         self._caller = caller
 
     def worker_factory(
-        self, definition: Definition, shards: Shards[Any], streams: QueuedStreamServer | None
+        self, served: Served, shards: Shards[Any], streams: QueuedStreamServer | None
     ) -> Callable[..., JobWorker]:
         """Return the constructor of a function's worker. ``streams`` is a generator's server."""
+        definition = served.definition
 
         async def forward(request: Any, key: Any) -> Any:
             call = _ForwardedCall(self._caller, definition, request, *shards._keys.locate(key))
@@ -50,6 +52,7 @@ class KeyedServing:
             label=definition.label,
             shards_name=shards.name,
             is_stream=streams is not None,
+            may_add_slots=served.has_default_slots,
             owner=self._host.shard_owners[shards.name],
             groups=self._host.groups,
             meet=self._host.cluster.driver.search.meet,

@@ -22,6 +22,8 @@ from .tickets import Pin, Ticket
 
 # Seconds in which the streams of a key that a call has closed may deliver that call's last news.
 STREAM_GRACE = 1.0
+# Seconds for its other calls. One may be waiting for a later call, which is not admitted.
+CALL_GRACE = 10.0
 
 
 class Stage(Enum):
@@ -141,12 +143,11 @@ class Admission:
         if ticket in self.running:
             del self.running[ticket]
             if ticket.holder.closes_key:
-                self._retire(key)
+                self._retire(ticket)
         if self.last_calls and ticket in self.last_calls:
             self.last_calls.remove(ticket)
-            if (
-                not self.last_calls
-            ):  # This cannot be left to a task: the next call is about to start.
+            # This cannot be left to the shard's task, since the key's next call is about to start.
+            if not self.last_calls:
                 self.begin(Stage.FINISHING)
         if self.stage is not Stage.SERVING:
             self._waiting.pop(ticket, None)
@@ -243,20 +244,23 @@ class Admission:
         else:
             table.mark_idle(block)
 
-    def _retire(self, key: Any) -> None:
+    def _retire(self, ticket: Ticket) -> None:
         """Let a key close as soon as it is unused. Its waiting calls then open it again."""
         table = self._owner.call_table
-        block = None if table is None else table.blocks.get(key)
+        block = None if table is None else table.blocks.get(ticket.key)
         if block is not None and block.is_open and not block.is_retired:
             block.is_retired = True
-            if any(ticket.is_stream for ticket in self.running_tickets(key)):
-                block.shard.start_task(self._end_streams, block, name="end the streams of a key")
+            if any(other is not ticket for other in self.running_tickets(ticket.key)):
+                block.shard.start_task(self._clear, block, name="clear a key that closes")
 
-    async def _end_streams(self, block: Block) -> None:
+    async def _clear(self, block: Block) -> None:
+        """Cancel the streams of a retired key, and later its calls."""
         await trio.sleep(STREAM_GRACE)
         if block.is_open:
-            tickets = self.running_tickets(block.key)
-            self.cancel([ticket for ticket in tickets if ticket.is_stream], KEY_CLOSED)
+            self.cancel([t for t in self.running_tickets(block.key) if t.is_stream], KEY_CLOSED)
+        await trio.sleep(CALL_GRACE - STREAM_GRACE)
+        if block.is_open:
+            self.cancel(self.running_tickets(block.key), KEY_CLOSED)
 
     # -- Cancellation ------------------------------------------------------------------------------
 

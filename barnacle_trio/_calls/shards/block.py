@@ -1,6 +1,7 @@
 """`Block`, one run of the user's code for a key, and what it needs from its shard."""
 
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any, Protocol
 
 import trio
@@ -53,7 +54,10 @@ class Block(Holder):
       is_exiting: whether it was asked to run the code after its ``yield``.
     """
 
+    is_block = True
+
     __slots__ = (
+        "_entry_thread",
         "_request_exit",
         "is_closing",
         "is_exiting",
@@ -71,10 +75,21 @@ class Block(Holder):
         self.scope = trio.CancelScope()
         self.is_open = self.is_retired = self.is_closing = self.is_exiting = False
         self._request_exit: Callable[[], object] | None = None
+        self._entry_thread = 0
 
     @property
     def was_entered(self) -> bool:
         return self._request_exit is not None
+
+    def enter(self) -> None:
+        super().enter()
+        self._entry_thread = get_ident()
+
+    def _waits_across_threads(self, current_task: object) -> bool:
+        if self._task is not None:
+            return False  # The thread may belong to any of its tasks.
+        # A plain exit probably joins the threads that its entry has started.
+        return self.was_entered or current_task is not None or get_ident() == self._entry_thread
 
     def _waits_for(self, own: object, other: object) -> bool:
         return False  # The tasks of its nursery run beside its `yield`.

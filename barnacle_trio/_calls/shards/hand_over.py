@@ -1,4 +1,11 @@
-"""The steps and the time limits with which a shard's owner gives it up in good order."""
+"""The steps and the time limits with which a shard's owner gives it up in good order.
+
+A node that leaves has a deadline, and cancels what still runs then. A join has none: the owner
+serves the shard until its running calls have ended, and only then holds back new ones. If the calls
+that have started meanwhile take too long, it serves the shard again, so that they delay no other
+key. Each such attempt waits twice as long as the last, so a shard that always has long calls moves
+too.
+"""
 
 import math
 from collections.abc import Callable
@@ -12,8 +19,7 @@ from .protocol import KEY_MOVED
 
 # Seconds for the calls, and then for the exits, unless the node is leaving with a grace period.
 STEP_TIMEOUT = 10.0
-# Seconds for the calls instead, if they run one at a time, and the node stays in service.
-JOIN_TIMEOUT = 300.0
+MAX_PATIENCE = 300.0  # The most seconds for which one attempt of a join holds back new calls.
 
 
 class Moving(Protocol):
@@ -23,6 +29,7 @@ class Moving(Protocol):
     blocks: dict[Block, None]
     is_wanted: bool
 
+    def serve(self) -> None: ...
     def has_ended(self) -> bool: ...
     def report_blocker(self) -> None: ...
     async def wait(
@@ -41,7 +48,7 @@ class Giver(Protocol):
 
 
 class HandOver:
-    """One attempt to end the code of a shard. A drain or a cordon may begin at any step."""
+    """Ends the code of one shard. A drain or a cordon may begin at any step."""
 
     def __init__(self, shard: Moving, owner: Giver) -> None:
         self._shard = shard
@@ -49,23 +56,26 @@ class HandOver:
         self._owner = owner
         self._grace_start: float | None = None
         self._nested_admitted_at = -math.inf
+        self._patience = STEP_TIMEOUT
 
     async def run(self) -> bool:
         """Return False if the shard is wanted again, before any key has closed."""
-        await self._outlast_running_calls()
-        if not self._shard.is_wanted:
-            await self._finish_calls()
-        await trio.lowlevel.checkpoint_if_cancelled()
-        if self._shard.is_wanted:
-            return False
-        await self._close_keys()
-        return True
+        while True:
+            await self._outlast_running_calls()
+            if not self._shard.is_wanted:
+                await self._finish_calls()
+            await trio.lowlevel.checkpoint_if_cancelled()
+            if self._shard.is_wanted:
+                return False
+            if not self._spares_calls():
+                await self._close_keys()
+                return True
+
+            self._patience = min(2 * self._patience, MAX_PATIENCE)
+            self._shard.serve()
 
     async def _outlast_running_calls(self) -> None:
-        """Keep serving the shard until its running calls have ended, if only a join moves it.
-
-        Nobody is in a hurry then, and a long call must not delay the other keys of its shard.
-        """
+        """Keep serving the shard until its running calls have ended, if only a join moves it."""
         calls = self._admission.last_calls
         calls.update(ticket for ticket in self._admission.running if not ticket.is_stream)
         try:
@@ -78,41 +88,39 @@ class HandOver:
     async def _finish_calls(self) -> None:
         admission = self._admission
         admission.begin(Stage.FINISHING)
-        # A running call may be reading a nested stream, so that lasts until the calls have ended.
-        streams = [
-            ticket for ticket in admission.running if ticket.is_stream and not ticket.callers
-        ]
-        admission.cancel(streams, KEY_MOVED)
+        if not self._spares_calls():  # Otherwise, this attempt may be given up.
+            # A running call may be reading a nested stream, so that lasts until the keys close.
+            streams = [t for t in admission.running if t.is_stream and not t.callers]
+            admission.cancel(streams, KEY_MOVED)
         admission.readmit_waiting()
 
         def is_done() -> bool:
             return self._shard.is_wanted or not (admission.awaited or admission.pins)
 
-        while not await self._shard.wait(is_done, self._next_nested_admission):
-            if trio.current_time() >= self._calls_deadline():
+        while not await self._shard.wait(is_done, self._next_step):
+            if trio.current_time() >= self._calls_period()[1]:
                 return
             self._nested_admitted_at = trio.current_time()
             admission.admits_all_nested = True
             admission.readmit_waiting()
-            if not self._has_time():
-                await self._shard.wait(is_done, self._calls_deadline)
-                return
-            admission.admits_all_nested = False  # A steady load would use up all that time.
+            # A steady load of nested calls would otherwise defeat every attempt.
+            admission.admits_all_nested = not self._spares_calls()
 
-    def _has_time(self) -> bool:
-        """Return whether the calls get `JOIN_TIMEOUT`.
+    def _spares_calls(self) -> bool:
+        """Return whether calls are running that this hand-over must not cancel.
 
-        With a higher concurrency, a call may be waiting for a later one, which is not admitted.
+        With a higher concurrency, calls may be cancelled anyway, and one may always be running.
         """
         has_calls = any(not ticket.is_stream for ticket in self._admission.running)
         return has_calls and self._owner.is_in_service and self._owner.concurrency == 1
 
     def _calls_period(self) -> tuple[float, float]:
+        """Return the start and the end of the time for the running calls."""
         grace_deadline = self._owner.grace_deadline
         if grace_deadline == math.inf:
             self._grace_start = None
             start = self._admission.changed_at
-            return start, start + (JOIN_TIMEOUT if self._has_time() else STEP_TIMEOUT)
+            return start, start + self._patience
 
         if self._grace_start is None:
             self._grace_start = trio.current_time()
@@ -120,15 +128,11 @@ class HandOver:
         middle = (self._grace_start + grace_deadline) / 2
         return self._grace_start, middle if self._shard.blocks else grace_deadline
 
-    def _calls_deadline(self) -> float:
-        return self._calls_period()[1]
-
-    def _next_nested_admission(self) -> float:
-        """Return when to admit all nested calls; see `Admission.may_wait_for`."""
+    def _next_step(self) -> float:
+        """Return when to admit all nested calls, which is halfway, and after that when to stop."""
         start, end = self._calls_period()
-        if not self._has_time():
-            return (start + end) / 2
-        return min(max(start, self._nested_admitted_at) + STEP_TIMEOUT / 2, end)
+        middle = (start + end) / 2
+        return middle if self._nested_admitted_at < middle else end
 
     async def _close_keys(self) -> None:
         self._shard.report_blocker()

@@ -140,7 +140,7 @@ class ListedKeys:
         if not self._table.serves_calls:
             block.close()
         elif block.shard.is_in_use(block.key):
-            pass  # Its idle time starts after its last call.
+            pass  # Like any key that is called, it closes after its idle time.
         elif block.is_open:
             self._table.idle.expire(block)
         else:

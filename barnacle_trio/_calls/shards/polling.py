@@ -110,9 +110,8 @@ class Poller:
                 await trio.lowlevel.checkpoint()
         await trio.lowlevel.checkpoint()
 
-        if (
-            first_bad is not None and not keys
-        ):  # The function is wrong, and must not close all keys.
+        # If all entries are bad, the function is wrong, and must not close all keys.
+        if first_bad is not None and not keys:
             raise first_bad[1]
 
         self.has_list, self.problem = True, None

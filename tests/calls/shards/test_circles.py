@@ -1,15 +1,20 @@
 """Calls, entries and exits that wait for each other's keys, and tasks that only seem to."""
 
 import asyncio
-from contextlib import asynccontextmanager
+import queue
+import threading
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import copy_context
 
 import pytest
 import trio
 
 from barnacle_trio import Overloaded, RemoteError, Shards, current_node, remote
 from barnacle_trio._calls.shards.circles import SCOPE
+from barnacle_trio.blocking import current_client
 from barnacle_trio.testing import open_memory_nodes
 from tests.calls.shards.owners import TENANTS, A, B, cheap_shards, keys_of, open_mesh
+from tests.support.process import until
 
 __all__ = ["cheap_shards"]
 pytestmark = pytest.mark.usefixtures("cheap_shards")
@@ -191,6 +196,54 @@ async def test_task_for_which_no_call_waits_may_call_its_key(autojump_clock, sta
         await a.run(start, "acme")
         await trio.sleep(1)
     assert results == ["done"]
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_plain", [False, True])
+async def test_thread_that_an_entry_has_started_waits_for_its_key(is_plain):
+    has_called, results = threading.Event(), queue.SimpleQueue()
+
+    def call(key):
+        try:
+            results.put(current_client().run(touch, key))
+        except Exception as error:
+            results.put(error)
+            has_called.set()
+
+    @contextmanager
+    def open_plain(key):
+        threading.Thread(target=copy_context().run, args=(call, key)).start()
+        has_called.wait()
+        yield
+
+    @asynccontextmanager
+    async def open_async(key):
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(trio.to_thread.run_sync, call, key)
+            await trio.to_thread.run_sync(has_called.wait)
+            yield
+
+    states = TENANTS.implement(open_plain if is_plain else open_async, keys=["acme"])
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, states, touch)
+        worker = a._runtime.function_statistics.served["touch"].worker
+        await until(lambda: worker.held or has_called.is_set())
+        has_called.set()
+        assert await trio.to_thread.run_sync(results.get) == "done"
+
+
+async def test_timers_of_blocks_wait_at_their_caller(autojump_clock):
+    @asynccontextmanager
+    async def open_key(key):
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(current_node().run, touch, "total", 100)
+            yield
+
+    others = Shards("others", int)
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, others.implement(open_key, keys=range(20)), touch)
+        await trio.sleep(5)
+        assert not a._runtime.function_statistics.served["touch"].worker.held
 
 
 async def test_wait_that_no_task_tree_shows_fails_after_five_minutes(autojump_clock):

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 
 import pytest
 import trio
@@ -145,17 +145,23 @@ async def test_plain_function_closes_its_key_although_it_raises(autojump_clock, 
         assert journal.steps() == OPENED_AGAIN[: 2 + is_listed]
 
 
-async def test_other_running_calls_finish_before_a_key_closes(autojump_clock):
+@pytest.mark.parametrize("seconds", [8, 1000])
+async def test_other_running_calls_get_ten_seconds_before_a_key_closes(autojump_clock, seconds):
     shards = Shards("pairs", str, concurrency=3)
     states = shards.implement(Journal().block)
     add = counter(states, shards)
+
+    async def other_call():
+        with pytest.raises(ProcessDown, match="key_closed") if seconds > 10 else nullcontext():
+            await a.run(add, "acme", False, seconds)
+
     async with open_mesh(A) as (nursery, a):
         await nursery.start(a.serve, states, add)
-        nursery.start_soon(a.run, add, "acme", False, 30)
-        await trio.sleep(1)
-        assert await a.run(add, "acme", True) == 1
-        assert await a.run(add, "acme") == 1
-        assert trio.current_time() >= 30
+        async with trio.open_nursery() as calls:
+            calls.start_soon(other_call)
+            await trio.sleep(1)
+            assert await a.run(add, "acme", True) == 1
+            assert await a.run(add.options(timeout=11), "acme") == 1
 
 
 @pytest.mark.parametrize("ends_itself", [False, True])

@@ -112,6 +112,46 @@ async def test_abandoned_call_waits_for_its_slot_after_a_nested_call(autojump_cl
     assert not overlaps
 
 
+async def test_hanging_keys_leave_the_default_slots_to_others(autojump_clock):
+    work = recorder([])
+
+    async def hang(key):
+        with pytest.raises(TimeoutError):
+            await a.run(work.options(timeout=1), key, "hung", 1e6)
+
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, work)
+        for number in range(150):
+            nursery.start_soon(hang, f"key{number}")
+            await trio.sleep(0.1)
+        await a.run(work.options(timeout=0.1), "healthy", "quick", 0)
+
+        await trio.sleep(70)
+        assert a._runtime.function_statistics.served["work"].worker.slots == 100
+
+
+async def test_abandoned_nested_call_may_call_the_key_of_its_former_caller(autojump_clock):
+    steps = []
+    work = recorder(steps)
+
+    @remote(shards=TENANTS, name="inner")
+    async def inner(key: str, caller: str) -> None:
+        await trio.sleep(2)
+        await current_node().run(work, caller, "back", 0)
+
+    @remote(shards=TENANTS, name="outer")
+    async def outer(key: str) -> None:
+        with suppress(TimeoutError):
+            await current_node().run(inner.options(timeout=1), "globex", key)
+        await trio.sleep(5)
+
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, work, inner, outer)
+        await a.run(outer, "acme")
+        await trio.sleep(1)
+    assert steps == ["back starts", "back ends"]
+
+
 async def test_cancelling_serve_cancels_an_abandoned_call(autojump_clock):
     work = recorder([])
     async with open_mesh(A) as (nursery, a):

@@ -5,8 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from .declaration import ANY_MODULE
-
+ANY_MODULE = "__main__"  # The module of a function from a prompt, which matches every module.
 # Processes of `multiprocessing` import the main program under the second name.
 _MAIN_NAMES = ("__main__", "__mp_main__")
 
