@@ -26,6 +26,8 @@ TENANTS = Shards("tenants", int)
 LISTED_KEYS = range(4)
 UNLISTED_KEYS = range(4, 8)  # They open at their first call.
 ALL_KEYS = [*LISTED_KEYS, *UNLISTED_KEYS]
+# Each circle holds its keys for a second or two, so callers could add them faster than they end.
+MAX_BACKLOG = 8
 
 # All durations are in seconds.
 MAX_ENTRY = 0.5
@@ -50,7 +52,7 @@ async def open_keys() -> list[int]: ...
 
 
 class ListUnavailableError(Exception):
-    """The only exception that a schedule may log."""
+    """The function that lists keys fails for a while."""
 
 
 @dataclass
@@ -99,6 +101,11 @@ class Counters(Workload):
                 if process.is_leaving or self._is_ending:
                     break
                 nursery.start_soon(random.choice(self._actions), process, random.choice(ALL_KEYS))
+
+    def may_log(self, error):
+        # A worker refuses the call of `run_all` if a lost connection has ended its pin.
+        has_lost_pin = self._profile.is_severe and "have moved or failed" in str(error)
+        return has_lost_pin or isinstance(error, ListUnavailableError)
 
     def _report(self, process, problem):
         witness = process.cluster.witness
@@ -233,6 +240,9 @@ class Counters(Workload):
         await self._increment(process, key)
 
     async def _cross(self, process, key):
+        if len(self._unfinished_calls()) > MAX_BACKLOG:
+            return
+
         others = [other for other in ALL_KEYS if other != key]
         keys = [key, *random.sample(others, random.choice([1, 1, 2]))]
         logger.info("crosses the keys %s", keys)
@@ -275,11 +285,11 @@ class Counters(Workload):
         finally:
             del self._calls[token]
 
+    def _unfinished_calls(self):
+        return [(process, call) for process, call in self._calls.values() if process.is_alive]
+
     async def check_at_end(self, cluster):
         """Check that all calls end, and that every node can then call every key."""
-
-        def unfinished():
-            return [(process, call) for process, call in self._calls.values() if process.is_alive]
 
         async def check(process, key):
             try:
@@ -289,9 +299,9 @@ class Counters(Workload):
 
         self._is_ending = True
         with trio.move_on_after(ENDING_TIME):
-            while unfinished():  # noqa: ASYNC110
+            while self._unfinished_calls():  # noqa: ASYNC110
                 await trio.sleep(0.5)
-        for process, call in unfinished():
+        for process, call in self._unfinished_calls():
             self._report(process, f"still waits for {call}")
 
         async with trio.open_nursery() as nursery:

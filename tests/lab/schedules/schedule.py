@@ -7,12 +7,15 @@ import random
 import sys
 import traceback
 from itertools import permutations
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import trio
 from trio.testing import MockClock
 
+from barnacle_trio._calls.shards import holders
 from tests.lab.calls.replay import make_deterministic
-from tests.lab.schedules.counters import Counters, ListUnavailableError
+from tests.lab.schedules.counters import Counters
 from tests.lab.schedules.faults import PROFILES, Faults
 from tests.lab.schedules.limits import find_limit
 from tests.lab.schedules.workloads import MAX_PAUSE, Contenders
@@ -117,7 +120,9 @@ class Log(logging.Handler):
         witness = self._schedule.witness
         if not witness.is_closed:
             self.lines.append(f"{witness.now:8.3f} {CURRENT_HOST.get():1}  {self.format(record)}")
-            is_unexpected = record.exc_info and record.exc_info[0] is not ListUnavailableError
+            is_unexpected = record.exc_info and not self._schedule.workload.may_log(
+                record.exc_info[1]
+            )
             if record.levelno >= logging.ERROR and is_unexpected:
                 self.errors.append(f"an exception was logged: {record.getMessage()}")
 
@@ -131,7 +136,8 @@ def run_seed(seed, profile, workload, *, trace):
     logging.getLogger("barnacle_trio").setLevel("INFO" if trace else "ERROR")
 
     try:
-        with few_shards(8):
+        # The random tokens of calls decide which one ends a circle.
+        with few_shards(8), patch.object(holders, "os", SimpleNamespace(urandom=random.randbytes)):
             trio.run(schedule.run, clock=MockClock(autojump_threshold=0))
     except Exception:
         schedule.problems.append(traceback.format_exc())

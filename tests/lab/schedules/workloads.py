@@ -47,6 +47,9 @@ class Workload:
                 self._problems.append(f"{process.host} lost the {thing} at {witness.now:.3f}")
             raise
 
+    def may_log(self, _error):
+        return False
+
     async def check_at_end(self, cluster):
         pass
 
