@@ -223,7 +223,7 @@ class Admission:
             return True
         if (block := table.blocks.get(key)) is not None:
             if block.is_retired and not queue.running:
-                block.close_in_time()
+                self._close_retired(table, block)
             return block.is_open and not block.is_retired
 
         # A call that still runs may have the state of the previous block.
@@ -240,7 +240,7 @@ class Admission:
         if self.stage is Stage.CLOSING:
             block.close()
         elif block.is_retired:
-            block.close_in_time()
+            self._close_retired(table, block)
         else:
             table.mark_idle(block)
 
@@ -252,6 +252,12 @@ class Admission:
             block.is_retired = True
             if any(other is not ticket for other in self.running_tickets(ticket.key)):
                 block.shard.start_task(self._clear, block, name="clear a key that closes")
+
+    def _close_retired(self, table: BlockTable, block: Block) -> None:
+        if block.is_open:
+            for pin in self.pins:
+                pin.closed[block.key] = table.entries.by_key[block.key]
+            block.close_in_time()
 
     async def _clear(self, block: Block) -> None:
         """Cancel the streams of a retired key, and later its calls."""

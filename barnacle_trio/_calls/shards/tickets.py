@@ -81,6 +81,8 @@ class Pin:
       shards: their numbers.
       depth: the number of calls by key and pins that wait for this one.
       is_intact: false once a shard or an open key was lost. Any thread may read it.
+      closed: the shard and the state of each key that a call has closed meanwhile. Such a close
+        cannot wait for the pin, whose own calls may be waiting for the key.
     """
 
     def __init__(
@@ -95,6 +97,7 @@ class Pin:
         self.shards = shards
         self.depth = depth
         self.is_intact = True
+        self.closed: dict[Any, tuple[int, Any]] = {}
         self._on_release = on_release
         self._on_broken = on_broken
 

@@ -197,6 +197,30 @@ async def test_stream_of_a_closed_key_delivers_the_last_news(autojump_clock, end
         assert not states
 
 
+async def test_covering_call_still_sees_a_key_that_closes_meanwhile(autojump_clock):
+    @asynccontextmanager
+    async def open_key(key):
+        await trio.sleep(1)
+        yield [key]
+
+    states = TENANTS.implement(open_key, keys=["acme", "globex"])
+    add = counter(states)
+
+    @remote(covers=TENANTS, name="look")
+    async def look() -> list[str]:
+        await current_node().run(add, "acme", True)
+        await trio.sleep(0.5)
+        assert (len(states), states["acme"]) == (2, ["acme", "acme"])
+        keys = sorted(states)
+        assert await current_node().run(add, "acme") == 1
+        assert (len(states), sorted(states)) == (2, keys)
+        return keys
+
+    async with open_mesh(A) as (nursery, a):
+        await nursery.start(a.serve, states, add, look)
+        assert await a.run_all(look.options(timeout=10)) == {A: ["acme", "globex"]}
+
+
 async def test_only_a_running_call_for_a_key_can_close_it(autojump_clock):
     states = TENANTS.implement(Journal().block)
 

@@ -218,8 +218,6 @@ class Counters(Workload):
         await self._call(process, increment, key, random.uniform(0, MAX_SHORT_CALL))
 
     async def _close(self, process, key):
-        if self._count in self._actions:  # `OpenKeys` does not show a key that a call has closed.
-            key = random.choice(UNLISTED_KEYS)
         await self._call(process, increment, key, random.uniform(0, MAX_SHORT_CALL), True)
 
     async def _call_long(self, process):

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import combinations
 from typing import NamedTuple
@@ -168,7 +168,10 @@ class Faults:
             with self._exiting(process):
                 process.kill()
             await trio.sleep(self._rng.choice([0, 1]) * self._rng.random())
-            await self._start(process.host)
+            # A stated limit: a draining node dials nobody, so it may miss that this one has exited.
+            is_missed = any(other.is_draining for other in self.cluster.living)
+            with self._during("restart", process.host) if is_missed else nullcontext():
+                await self._start(process.host)
 
     async def vanish(self):
         """Power a host off. Later it boots without its node, and so refuses dials."""

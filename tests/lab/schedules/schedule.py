@@ -92,7 +92,7 @@ class Schedule:
         for begin, end in self.witness.gaps(thing):
             healthy_since = max(begin, START_TIME)
             for period in self.faults.periods:
-                if period.begin <= healthy_since + MAX_GAP:
+                if period.kind != "hub exits" and period.begin <= healthy_since + MAX_GAP:
                     healthy_since = max(healthy_since, period.end + SETTLE_TIME)
             if end - healthy_since > MAX_GAP:
                 self.problems.append(f"the {thing} has no owner from {begin:.3f} to {end:.3f}")
