@@ -61,7 +61,7 @@ class JobRequest:
     size: int
     deadline: float | None = None  # When its result will be too late, if its submitter has said so.
     alone: bool = False  # Whether it must not be part of a batch.
-    waited: float = 0.0  # For a job that is sent again: the seconds since it was submitted.
+    waited: float = 0.0  # For a call by key that is sent again: the seconds since it was made.
     arrival: Arrival | None = None  # Set while it waits for a slot.
     turn: Turn | None = None  # Set once it has a slot.
     is_cancelled: bool = False
