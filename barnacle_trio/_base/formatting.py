@@ -49,6 +49,11 @@ def one_line(value: object, limit: int = 200) -> str:
     return line if max(len(text), len(line)) <= limit else f"{line[:limit]}..."
 
 
+def first_line(text: str) -> str:
+    """Return the first line of an error message, escaped and shortened for logs."""
+    return one_line(text.strip().partition("\n")[0], 300)
+
+
 def cut_middle(text: str, limit: int = 200) -> str:
     """Cut the middle out of a long message, because its end often says what to do."""
     if len(text) <= limit:

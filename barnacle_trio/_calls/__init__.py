@@ -6,6 +6,7 @@ converts its arguments and its result.
 ================  ================================================================================
 `remote/`         ``@remote``, `Node.run` and `Node.serve`: typed calls on top of jobs and streams
 `shards/`         `Shards`: one owner for each key, its state, and its hand-over
+`stored/`         `Stored`: keys whose calls are transactions in the user's database
 `jobs/`           the queues: which worker gets a job, slots, overload and retries
 `streams/`        the items of a generator on another node, and their flow control
 `table/`          the counts and the problems that ``barnacle functions`` shows

@@ -19,7 +19,8 @@ records            `records.py` converts them, and `record_classes.py` and `pyda
                    find their fields; `extra_items.py`, `unset_fields.py`, `unchecked_defaults.py`,
                    `class_validators.py` and `class_names.py` each handle one special case
 silent changes     `rebuilding.py`, `attributes.py` and `spelling.py` refuse a value that would
-                   arrive as another one; `sameness.py` compares arbitrary objects
+                   arrive as another one; `sameness.py` compares arbitrary objects; `storing.py`
+                   has the stricter rules for values that are stored
 size and speed     `budget.py` limits a term's size; `steps.py` and `columns.py` save function calls
                    in the loops over fields and items
 for other folders  `kinds.py` lets callers and workers compare their types; `command_line.py` parses

@@ -24,13 +24,15 @@ class OtherAttributes:
     """Finds those attributes of a class's instances that are not fields, and must not be lost.
 
     Attributes:
+      is_stored: whether the copy replaces the record, so that all private attributes count too.
       exempt: the fields, and the names of descriptors, such as cached properties.
       settings: the private names that count as well. A private attribute that starts as None or a
         container is a cache, but one like ``_dry_run = False`` is not.
       slots: the descriptors of the public slots that are not fields.
     """
 
-    def __init__(self, cls: type, fields: Collection[str]) -> None:
+    def __init__(self, cls: type, fields: Collection[str], *, is_stored: bool = False) -> None:
+        self.is_stored = is_stored
         members = {
             name: item
             for base in reversed(cls.__mro__)
@@ -47,22 +49,27 @@ class OtherAttributes:
         self.slots = {
             name: members[name]
             for name in descriptors
-            if not name.startswith("_") and ismemberdescriptor(members[name])
+            if self._counts(name) and ismemberdescriptor(members[name])
         }
         self._has_dict = bool(cls.__dictoffset__)
 
     @classmethod
-    def of(cls, record_class: type, fields: Collection[str]) -> OtherAttributes | None:
+    def of(
+        cls, record_class: type, fields: Collection[str], *, is_stored: bool = False
+    ) -> OtherAttributes | None:
         """Return None if the instances of a class have no place for other attributes."""
-        attributes = cls(record_class, fields)
+        attributes = cls(record_class, fields, is_stored=is_stored)
         return attributes if attributes._has_dict or attributes.slots else None
+
+    def _counts(self, name: str) -> bool:
+        return not name.startswith("__" if self.is_stored else "_") or name in self.settings
 
     def read(self, record: Any) -> dict[str, Any]:
         """Return the attributes of an instance, without running any code of its class."""
         found = {}
         if self._has_dict:
             for name in record.__dict__.keys() - self.exempt:
-                if not name.startswith("_") or name in self.settings:
+                if self._counts(name):
                     found[name] = record.__dict__[name]
         for name, slot in self.slots.items():
             with suppress(AttributeError):
@@ -77,7 +84,7 @@ class OtherAttributes:
         if not (attributes := self.read(record)):
             return
         if this_thread.suspects is None:
-            _compare(type(record), attributes, {}, Sameness())
+            self.compare_values(type(record), attributes, {}, Sameness())
         else:
             this_thread.suspects[id(record)] = Suspect(record, self)
 
@@ -86,7 +93,28 @@ class OtherAttributes:
         if attributes := self.read(sent):
             copied = self.read(received)
             if not is_equal(attributes, copied, if_unknown=False):
-                _compare(type(sent), attributes, copied, Sameness())
+                self.compare_values(type(sent), attributes, copied, Sameness())
+
+    def compare_values(
+        self, cls: type, sent: dict[str, Any], received: dict[str, Any], sameness: Sameness
+    ) -> None:
+        """Raise `ConversionError` if the receiver would read another value for one of ``sent``."""
+        for name, item in sent.items():
+            default = getattr(cls, name, MISSING)
+            if ismemberdescriptor(default):  # A slot has no value of the class.
+                default = MISSING
+            copied = received.get(name, default)
+
+            if copied is MISSING:  # A class with `__getattr__` may compute it again, as attrs does.
+                is_resource = not (self.is_stored or is_comparable(item))
+                arrives = is_resource or hasattr(cls, "__getattr__")
+            elif copied is default:
+                arrives = item is default or is_equal(item, default, if_unknown=False)
+            else:
+                is_cache = name.startswith("_") and not self.is_stored
+                arrives = is_cache or sameness.is_same(item, copied)
+            if not arrives:
+                raise (_unsaved_attribute if self.is_stored else _lost_attribute)(cls, name)
 
 
 class Suspect(NamedTuple):
@@ -122,14 +150,16 @@ class Comparison:
         # These are in a set, or behind a registered conversion, so they have no known counterpart.
         for record, attributes, rebuild in self._suspects.values():
             copied = {} if rebuild is None else attributes.read(rebuild())
-            _compare(type(record), attributes.read(record), copied, self._sameness)
+            attributes.compare_values(type(record), attributes.read(record), copied, self._sameness)
 
     def _visit(self, sent: Any, received: Any) -> None:
         suspect = self._suspects.pop(id(sent), None)
         if suspect is not None and type(received) is type(sent):
             # Unlike `OtherAttributes.compare`, this avoids `==` for a link to the outer record.
             read = suspect.attributes.read
-            _compare(type(sent), read(sent), read(received), self._sameness)
+            suspect.attributes.compare_values(
+                type(sent), read(sent), read(received), self._sameness
+            )
         if not self._suspects:
             return
 
@@ -147,22 +177,11 @@ class Comparison:
                 raise (error._prepend_name(key) if is_field else error._prepend_key(key)) from None
 
 
-def _compare(cls: type, sent: dict[str, Any], received: dict[str, Any], sameness: Sameness) -> None:
-    """Raise `ConversionError` if the receiver would read another value for one of ``sent``."""
-    for name, item in sent.items():
-        default = getattr(cls, name, MISSING)
-        if ismemberdescriptor(default):  # A slot has no value of the class.
-            default = MISSING
-        copied = received.get(name, default)
-
-        if copied is MISSING:  # A class with `__getattr__` may compute it again, as attrs does.
-            arrives = not is_comparable(item) or hasattr(cls, "__getattr__")
-        elif copied is default:
-            arrives = item is default or is_equal(item, default, if_unknown=False)
-        else:
-            arrives = name.startswith("_") or sameness.is_same(item, copied)
-        if not arrives:
-            raise _lost_attribute(cls, name)
+def _unsaved_attribute(cls: type, name: str) -> ConversionError:
+    return ConversionError(
+        f"this attribute is not a field of {cls.__name__}, so its value would be lost: make it a "
+        "field, with an annotation. If it follows from the fields, make it a property"
+    )._prepend_name(name)
 
 
 def _lost_attribute(cls: type, name: str) -> ConversionError:

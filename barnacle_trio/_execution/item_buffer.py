@@ -100,6 +100,20 @@ class ItemBuffer:
         return items, size
 
 
+class LatestItemBuffer(ItemBuffer):
+    """A buffer in which each item replaces the last. Its producer must be a Trio task."""
+
+    def put(self, data: bytes, *, from_thread: bool = False) -> bool:
+        self._items.clear()
+        self._bytes_put = self._bytes_taken
+        super().put(data)
+        return False
+
+    @property
+    def is_full(self) -> bool:
+        return False
+
+
 def check_yields_items(result: object) -> None:
     """Raise `TypeError` if a stream function returned a string or bytes.
 

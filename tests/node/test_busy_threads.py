@@ -62,7 +62,7 @@ async def print_line(_tmp_path, monkeypatch):
 
 async def look_up_postgres_host(_tmp_path, _monkeypatch):
     pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
-    from barnacle_trio.strategies._postgres.dsn import resolve
+    from barnacle_trio._postgres.dsn import resolve
 
     async with default_threads_taken():
         targets = await resolve({"host": "localhost"})

@@ -77,7 +77,7 @@ async def test_fake_dns_outage_starts_a_limited_number_of_threads(hanging_lookup
 
 async def test_fake_dns_outage_of_peers_does_not_delay_postgres(hanging_lookups, nursery):
     pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
-    from barnacle_trio.strategies._postgres.dsn import resolve
+    from barnacle_trio._postgres.dsn import resolve
 
     for number in range(MAX_LOOKUP_THREADS):
         nursery.start_soon(resolve_host, f"host{number}.test")

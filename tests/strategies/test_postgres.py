@@ -28,8 +28,8 @@ from tests.support.strategies import LOCAL, outcome, serving
 
 pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
 
+from barnacle_trio._postgres.connection import PostgresConnection
 from barnacle_trio.strategies._postgres import service
-from barnacle_trio.strategies._postgres.connection import PostgresConnection
 from barnacle_trio.strategies._postgres.service import (
     INTERVAL_JITTER,
     MIN_REPLY_INTERVAL,

@@ -26,7 +26,8 @@ from tests.support.strategies import Served, Source, serving
 
 pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError)
 
-from barnacle_trio.strategies._postgres import connection, service
+from barnacle_trio._postgres import connection
+from barnacle_trio.strategies._postgres import service
 
 pytestmark = pytest.mark.real_time
 

@@ -17,7 +17,7 @@ pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError
 
 import psycopg
 
-from barnacle_trio.strategies._postgres.dsn import encode_conninfo, parse_dsn, resolve
+from barnacle_trio._postgres.dsn import encode_conninfo, parse_dsn, resolve
 
 
 @pytest.fixture(autouse=True)

@@ -30,10 +30,10 @@ pytest.importorskip("psycopg", reason=skip_reason("libpq"), exc_type=ImportError
 
 import psycopg
 
-from barnacle_trio.strategies._postgres import connection as connection_module
-from barnacle_trio.strategies._postgres import dsn as dsn_module
-from barnacle_trio.strategies._postgres import service
-from barnacle_trio.strategies._postgres.connection import PostgresConnection, PostgresError
+from barnacle_trio._postgres import connection as connection_module
+from barnacle_trio._postgres import dsn as dsn_module
+from barnacle_trio._postgres.connection import PostgresConnection, PostgresError
+from barnacle_trio.strategies._postgres import poolers, service
 
 pytestmark = pytest.mark.real_time
 
@@ -374,7 +374,7 @@ async def test_shared_sessions_are_detected(database, mode):
 
 
 async def test_round_robin_pooler_is_detected(database, monkeypatch):
-    monkeypatch.setattr(connection_module, "PROBE_TIMEOUT", 0.5)
+    monkeypatch.setattr(poolers, "PROBE_TIMEOUT", 0.5)
 
     def occupy_session(dsn):
         with psycopg.connect(dsn) as session:
@@ -413,7 +413,7 @@ async def test_full_session_pooler_works(database, short_timeouts, caplog, limit
 @pytest.mark.slow
 async def test_full_shared_pooler_is_detected(database, monkeypatch):
     monkeypatch.setattr(service, "MAX_RETRY_DELAY", 0.5)
-    monkeypatch.setattr(connection_module, "PEER_HEARTBEAT_TIMEOUT", 0.5)
+    monkeypatch.setattr(poolers, "PEER_HEARTBEAT_TIMEOUT", 0.5)
     limits = {"max_client_conn": 9, "default_pool_size": 3}
     async with (
         open_pooler(database, "transaction", **limits) as dsn,

@@ -82,7 +82,7 @@ tests/calls/remote/test_decorators.py
     Only a module's source shows whether a lazy name comes from ``import x`` or ``from x import y``.
 `strategies/_dns/system.py` - tests/strategies/test_dns_system.py
     dnspython passes ``timeout`` and ``max_size`` to ``async_query`` as keywords.
-`strategies/_postgres/connection.py`, `strategies/_postgres/dsn.py` -
+`_postgres/connection.py`, `_postgres/dsn.py` -
 tests/strategies/test_postgres_faults.py
     The messages of libpq, which has no error code for a connection that fails.
 """

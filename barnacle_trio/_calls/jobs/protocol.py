@@ -51,6 +51,7 @@ SPLIT = Atom("split")
 PINNED = Atom("pinned")
 ALONE = Atom("alone")
 WAITED = Atom("waited")
+REPEATED = Atom("repeated")
 FAILURE = Atom("failure")
 OUT_OF_MEMORY = Atom("out_of_memory")
 

@@ -61,6 +61,7 @@ class JobRequest:
     size: int
     deadline: float | None = None  # When its result will be too late, if its submitter has said so.
     alone: bool = False  # Whether it must not be part of a batch.
+    is_repeated: bool = False  # Whether an earlier attempt was lost, and so may have run.
     waited: float = 0.0  # For a call by key that is sent again: the seconds since it was made.
     arrival: Arrival | None = None  # Set while it waits for a slot.
     turn: Turn | None = None  # Set once it has a slot.

@@ -258,6 +258,7 @@ class SubmitterSession:
         request = JobRequest(self.reservation.lane, self, key, argument, size, self._deadline)
         if metadata and type(metadata) is dict:
             request.alone = metadata.get(protocol.ALONE) is True
+            request.is_repeated = metadata.get(protocol.REPEATED) is True
             if request.alone and type(waited := metadata.get(protocol.WAITED)) is int:
                 request.waited = protocol.seconds(waited)
             if protocol.TIME_LEFT in metadata:

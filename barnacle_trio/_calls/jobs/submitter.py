@@ -669,6 +669,8 @@ def _metadata(job: PendingJob) -> dict[Atom, Any]:
         metadata[protocol.ALONE] = True
     if job.is_retry and job.address is not None:  # Only the owner of a key holds jobs back.
         metadata[protocol.WAITED] = protocol.milliseconds(job.sent_at - job.queued_at)
+    if job.losses:
+        metadata[protocol.REPEATED] = True
     if (deadline := job.effective_deadline()) < math.inf:
         metadata[protocol.TIME_LEFT] = protocol.milliseconds(deadline - trio.current_time())
     return metadata

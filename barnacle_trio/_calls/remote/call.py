@@ -1,6 +1,7 @@
 """One call of a remote function. Trio, asyncio and threads differ only in how they wait for it."""
 
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from typing import Any, Self
@@ -23,6 +24,7 @@ from .caller import Caller, CallRoute
 from .function import CallOptions, Definition, definition_of, options_of
 from .keys import check_covering_call
 from .propagation import add_context
+from .protocol import CALL_ID, IDEMPOTENCY_KEY
 from .results import explain_result_error
 from .tracing import CallSpan, end_span, record_worker, start_client_span
 
@@ -98,6 +100,10 @@ class Call:
             self._explain(error)
             raise
         add_context(self.request)
+        if self.options.idempotency_key is not None:
+            self.request[IDEMPOTENCY_KEY] = self.options.idempotency_key
+        if self.options.retries:  # The worker's version may have stored keys, even if ours has not.
+            self.request[CALL_ID] = os.urandom(16)
 
         # It decides which workers may run the call.
         self.shape: Shape | None = (len(args), *kwargs)
@@ -203,6 +209,37 @@ class Call:
                 )
             error.args = (prefix + problem,)
             error._names_call = True
+
+
+class RawCall(Call):
+    """A call by key that a worker makes for somebody else. Nothing converts or counts it."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        definition: Definition,
+        options: CallOptions,
+        request: Any,
+        address: Address,
+    ) -> None:
+        self.caller = caller
+        self.definition = definition
+        self.options = options
+        self.request = request
+        self.shape = None  # The owner explains it if its version cannot run the call.
+        self.address = address
+
+    def begin(self) -> None:
+        pass
+
+    def load(self, term: Any) -> Any:
+        return term
+
+    def fail(self, error: Exception) -> Exception:
+        return error
+
+    def end(self, error: Exception | None = None, *, is_cancelled: bool = False) -> None:
+        pass
 
 
 class CallJob:

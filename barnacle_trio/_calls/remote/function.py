@@ -26,7 +26,12 @@ from .batches import call_as_batch, check_batchable, check_takes_lists
 from .declaration import Declaration, declare
 from .exceptions import DeclaredExceptions, class_path
 from .implementation import POSITIONAL_KINDS, check_implementation
-from .keys import check_keyed_call, check_keyed_definition, check_keyed_serving
+from .keys import (
+    check_idempotency_key,
+    check_keyed_call,
+    check_keyed_definition,
+    check_keyed_serving,
+)
 from .protocol import NAME_PREFIX
 from .signature import Signature
 from .source import Source, is_bare_wrapper, read_source
@@ -52,6 +57,11 @@ class Definition:
     is_named: bool  # Whether the decorator got ``name=``.
     shards: Shards[Any] | None = None
     covers: Shards[Any] | None = None
+    is_watch: bool = False  # Whether it is `Stored.watch`, of whose items only the latest matters.
+
+    @property
+    def is_transaction(self) -> bool:
+        return self.shards is not None and self.shards._is_stored and not self.is_watch
 
     @cached_property
     def wire_name(self) -> str:
@@ -71,6 +81,11 @@ class Definition:
         after the function.
         """
         return Signature(self.function, self.label, self.style)
+
+    @cached_property
+    def planned_signature(self) -> Signature:
+        """The converters for the arguments of a planned call, which are stored."""
+        return Signature(self.function, self.label, self.style, for_store=True)
 
     @cached_property
     def has_field_defaults(self) -> bool:
@@ -148,6 +163,7 @@ class CallOptions:
     timeout: float = math.inf
     retries: int = 0
     start_timeout: float = math.inf
+    idempotency_key: str | None = None
 
     @cached_property
     def policy(self) -> RetryPolicy:
@@ -243,6 +259,7 @@ class RemoteFunction[**P, Result]:
         timeout: float = _UNCHANGED,
         retries: int = _UNCHANGED,
         start_timeout: float = _UNCHANGED,
+        idempotency_key: str | None = _UNCHANGED,
     ) -> Self:
         """Return a copy of the function with options for its calls. Omitted options are kept.
 
@@ -254,13 +271,19 @@ class RemoteFunction[**P, Result]:
           timeout: seconds for the whole call, including the wait for a worker and all retries. The
             call is then cancelled, and raises `TimeoutError`. By default, there is no limit.
           retries: how often the call runs again after its worker was lost; 0 by default. The lost
-            worker may have run the function too. A call whose function raised is never repeated.
+            worker may have run the function too, but a stored key changes only once. A call whose
+            function raised is never repeated.
           start_timeout: seconds after which a call or a stream that no worker has taken raises
             `Overloaded`. The function has then not run, and will not. A call that a worker holds,
             or that was lost once, goes on until ``timeout``. By default, there is no limit.
+          idempotency_key: identifies a call for a stored key, such as the ID of a request. For 7
+            days, a call for the same stored key with this text does not run, and gets the first
+            one's result, or its exception if ``raises`` lists that. With another function or other
+            arguments, it fails.
 
         Raises:
-          ValueError: an option is invalid, or ``node`` is set for a function with ``shards``.
+          ValueError: an option is invalid, ``node`` is set for a function with ``shards``, or
+            ``idempotency_key`` for a function without stored keys.
         """
         options = self._options
         if node is not _UNCHANGED:
@@ -275,6 +298,9 @@ class RemoteFunction[**P, Result]:
         if start_timeout is not _UNCHANGED:
             check_timeout("start_timeout", start_timeout)
             options = replace(options, start_timeout=float(start_timeout))
+        if idempotency_key is not _UNCHANGED:
+            check_idempotency_key(self._definition, idempotency_key)
+            options = replace(options, idempotency_key=idempotency_key)
         return type(self)(self._definition, self._implementation, options, self._serve_options)
 
     def implement(
@@ -533,9 +559,10 @@ def remote(
         function, or 1,000 for an async generator with ``shards``.
       in_process: run a plain function in worker processes; see `in_process`.
       style: ``"gleam"`` sends values in the forms that Gleam uses.
-      shards: the `Shards` to which the key belongs. The first parameter must be positional, and
-        have no default. A key of another type, or one that is too large, raises `ConversionError`
-        at the caller. The function cannot have ``in_process``, ``batch`` or the option ``node``.
+      shards: the `Shards` to which the key belongs. With a `Stored`, each call is a transaction.
+        The first parameter must be positional, and have no default. A key of another type, or one
+        that is too large, raises `ConversionError` at the caller. The function cannot have
+        ``in_process``, ``batch`` or the option ``node``.
       covers: the `Shards` whose open keys the function reads. `Node.run_all` then asks the owner
         of each shard exactly once. The function cannot yield, or have ``in_process`` or ``batch``.
 
@@ -557,6 +584,8 @@ def remote(
         definition = Definition(function, chosen_name, *options, source, is_named, shards, covers)
         if shards is not None or covers is not None:
             check_keyed_definition(definition)
+        if shards is not None and not is_named:
+            shards._add_function(chosen_name, module_name_of(function))
         return RemoteFunction(definition)
 
     return decorate if function is None else decorate(function)

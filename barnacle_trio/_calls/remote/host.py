@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, Protocol
 
 from barnacle_trio._beam.processes.exposed import Exposed
@@ -18,6 +19,15 @@ from .census import Census
 if TYPE_CHECKING:
     from barnacle_trio._calls.shards.owner import ShardOwner
     from barnacle_trio._calls.shards.service import ShardService
+    from barnacle_trio._calls.shards.steps import CreateSteps
+    from .function import Definition
+
+
+class Transactions(Protocol):
+    """The part of `StoredService` that serving a function with stored keys needs."""
+
+    def attach(self, definition: Definition) -> AbstractAsyncContextManager[None]: ...
+    def steps_for(self, definition: Definition) -> CreateSteps: ...
 
 
 class Host(NodeParts, Protocol):
@@ -30,6 +40,8 @@ class Host(NodeParts, Protocol):
 
     @property
     def shards(self) -> ShardService: ...
+    @property
+    def stored(self) -> Transactions: ...
     async def connect_peer(self, name: str) -> None: ...
     def create_submitter(self, name: str, level: Level, **options: Any) -> Submitter: ...
     def create_stream_reader(

@@ -16,13 +16,16 @@ from barnacle_trio._base.propagation import set_values
 from barnacle_trio._base.sentry import fork_sentry_scope
 from barnacle_trio._base.user_code import close_generator
 from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice
+from barnacle_trio._calls.shards.holders import HOLDER
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
 from barnacle_trio.etf import EncodeError, Limits
 from .batches import Arguments, call_with_lists, split_results
 from .function import Definition, ServeOptions
+from .keys import no_receipts_error
 from .propagation import apply_context, read_values
+from .protocol import IDEMPOTENCY_KEY, PLANNED
 from .results import explain_result_error
 from .tracing import activate_span, deactivate_span, end_span, start_server_span
 
@@ -72,13 +75,18 @@ class Invoker:
     def load(self, request: Any) -> Arguments:
         """Convert a caller's request to the positional and keyword arguments of the function."""
         try:
-            args, kwargs = self.signature.load_request(request)
+            args, kwargs = self._load_request(request)
         except ConversionError as error:
             raise error from None  # The cause is a constructor's error, which may quote a secret.
 
         if self._is_declaration:
             return args, kwargs
         return self.signature.with_defaults(args, kwargs)
+
+    def _load_request(self, request: Any) -> Arguments:
+        if type(request) is dict and IDEMPOTENCY_KEY in request:
+            raise no_receipts_error(self.definition)
+        return self.signature.load_request(request)
 
     def dump(self, value: Any, request: Any) -> Any:
         """Convert the result of ``request``, or an item of its stream, to an Erlang term."""
@@ -111,6 +119,19 @@ class Invoker:
         if declared is error and trio.lowlevel.in_trio_task():
             add_asyncio_advice(error, in_worker=True)
         return declared
+
+
+class TransactionInvoker(Invoker):
+    """The `Invoker` of a function with stored keys."""
+
+    def _load_request(self, request: Any) -> Arguments:
+        signature = self.definition.planned_signature if PLANNED in request else self.signature
+        return signature.load_request(request)
+
+    def dump(self, value: Any, request: Any) -> Any:
+        term = super().dump(value, request)
+        request[HOLDER].steps.seal()
+        return term
 
 
 def _enclose(handler: Handler, around: Around, *, is_stream: bool) -> Handler:

@@ -18,9 +18,10 @@ from barnacle_trio._calls.shards.declaration import Shards
 from barnacle_trio._calls.shards.holders import holders_of
 from barnacle_trio._calls.shards.pins import Pins
 from barnacle_trio._calls.shards.protocol import FORWARDED, Address
+from barnacle_trio._calls.shards.steps import SteppedWorker
 from barnacle_trio._calls.shards.worker import KeyedFunction, KeyedWorker
 from barnacle_trio._execution.failure import Failure
-from .call import Call
+from .call import Call, RawCall
 from .caller import Caller
 from .function import CallOptions, Definition
 from .handler import Served
@@ -43,7 +44,9 @@ class KeyedServing:
         definition = served.definition
 
         async def forward(request: Any, key: Any) -> Any:
-            call = _ForwardedCall(self._caller, definition, request, *shards._keys.locate(key))
+            address = Address(*shards._keys.locate(key), holders_of(request), is_forwarded=True)
+            forwarded = {**request, FORWARDED: True}
+            call = RawCall(self._caller, definition, CallOptions(), forwarded, address)
             if streams is None:
                 return take_result(await call.create_job().wait())
             return await self._relay(call, request, streams)
@@ -60,6 +63,8 @@ class KeyedServing:
             declare=definition.exceptions.declare,
             forward=forward,
         )
+        if definition.is_transaction:
+            return partial(SteppedWorker, self._host.stored.steps_for(definition), function)
         return partial(KeyedWorker, function)
 
     @contextmanager
@@ -92,29 +97,3 @@ class KeyedServing:
                 # The reader has the failure. Unlike a worker, this task cannot return one.
                 return None if isinstance(result, Failure) else result
         raise losses.pop()
-
-
-class _ForwardedCall(Call):
-    """A call that this node passes on. Its own caller converts, traces and counts it."""
-
-    def __init__(
-        self, caller: Caller, definition: Definition, request: Any, shard: int, key: bytes
-    ) -> None:
-        self.caller = caller
-        self.definition = definition
-        self.options = CallOptions()
-        self.request = {**request, FORWARDED: True}
-        self.shape = None  # The owner explains it if its version cannot run the call.
-        self.address = Address(shard, key, holders_of(request), is_forwarded=True)
-
-    def begin(self) -> None:
-        pass
-
-    def load(self, term: Any) -> Any:
-        return term
-
-    def fail(self, error: Exception) -> Exception:
-        return error
-
-    def end(self, error: Exception | None = None, *, is_cancelled: bool = False) -> None:
-        pass

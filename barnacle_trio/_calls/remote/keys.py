@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from barnacle_trio._base.callables import redacted_repr, signature_of
 from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import safe_repr
 from .implementation import POSITIONAL_KINDS
 from .signature import yields
 
@@ -23,6 +24,8 @@ class Definition(Protocol):
     def label(self) -> str: ...
     @property
     def in_process(self) -> bool: ...
+    @property
+    def is_transaction(self) -> bool: ...
     @property
     def shards(self) -> Shards[Any] | None: ...
     @property
@@ -48,6 +51,11 @@ def check_keyed_definition(definition: Definition) -> None:
     check_keyed_serving(definition, None, in_process=definition.in_process)
 
     if definition.covers is not None:
+        if definition.covers._is_stored:
+            raise ConfigurationError(
+                f"{name}() cannot cover {definition.covers!r}, whose states are in the database, "
+                "and not in the workers: read them with node.stream(stored.scan)"
+            )
         if yields(definition.function):
             raise ConfigurationError(
                 f"{name}() has covers=, but yields, and run_all() collects one result from each "
@@ -55,6 +63,8 @@ def check_keyed_definition(definition: Definition) -> None:
             )
         return
 
+    if yields(definition.function):
+        check_keyed_stream(definition)
     first = next(iter(signature_of(definition.function).parameters.values()), None)
     if first is None or first.kind not in POSITIONAL_KINDS or first.default is not first.empty:
         found = "no parameter" if first is None else repr(first.name)
@@ -62,6 +72,33 @@ def check_keyed_definition(definition: Definition) -> None:
             f"{name}() has shards=, so its first parameter is the key: expected a positional "
             f"parameter without a default, got {found}"
         )
+
+
+def check_keyed_stream(definition: Definition) -> None:
+    """Raise `ConfigurationError` if a user's stream has stored keys."""
+    if definition.shards is not None and definition.shards._is_stored:
+        raise ConfigurationError(
+            f"{definition.label}() yields, but each call for a key of {definition.shards!r} is one "
+            "transaction: return a list, or follow the key with node.stream(stored.watch, key)"
+        )
+
+
+def check_idempotency_key(definition: Definition, key: object) -> None:
+    if key is None:
+        return
+    if not definition.is_transaction:
+        raise no_receipts_error(definition)
+    if not isinstance(key, str) or not key:
+        raise ConfigurationError(
+            f"idempotency_key must be a str that is not empty, got {safe_repr(key)}"
+        )
+
+
+def no_receipts_error(definition: Definition) -> ConfigurationError:
+    return ConfigurationError(
+        f"{definition.label}() is not a call for a stored key, so nothing could remember its "
+        "idempotency_key: remove the option, or declare the function with shards=Stored(...)"
+    )
 
 
 def check_keyed_serving(

@@ -17,6 +17,9 @@ READER = Atom("reader")
 # The caller is a Python node that reads which fields of the result's pydantic models were not set.
 READS_UNSET = Atom("unset")
 TYPED = Atom("typed")  # The arguments as they were typed for ``barnacle call``.
+IDEMPOTENCY_KEY = Atom("idempotency_key")
+CALL_ID = Atom("call_id")  # Random bytes, which all attempts at a call with ``retries`` share.
+PLANNED = Atom("planned")  # The request has only a key, and stands for its next planned call.
 
 # The keys of a declared exception.
 CLASS = Atom("class")

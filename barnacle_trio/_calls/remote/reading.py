@@ -12,6 +12,7 @@ from barnacle_trio._base.errors import ProcessDown, RemoteError
 from barnacle_trio._beam.processes.signals import SYSTEM_LIMIT
 from barnacle_trio._calls.streams.protocol import MAX_STREAMS
 from barnacle_trio._calls.streams.reader import ReadLock, StreamReader
+from barnacle_trio.etf import encode
 from .call import Call
 from .caller import Caller
 from .directory import NotServedError
@@ -42,6 +43,7 @@ class RemoteStream:
         self._retries_left = call.options.retries
         self._last_loss: ProcessDown | None = None
         self._has_items = False
+        self._last_item = b""  # Of a watch, which continues after a loss.
         self._is_closed = False
         self._is_abandoned = False  # Whether the block was left before the stream had ended.
         self._attempt: StreamAttempt | None = None
@@ -170,9 +172,10 @@ class RemoteStream:
             except NotServedError as error:
                 raise self._last_loss or error from None  # A lost attempt may have run.
             except ProcessDown as error:
-                await attempt.add_cause(error)  # noqa: ASYNC120 - it is shielded
-                if self._has_items or not (attempt.was_refused or self._retries_left):
-                    raise
+                if not self._call.definition.is_watch:
+                    await attempt.add_cause(error)  # noqa: ASYNC120 - it is shielded
+                    if self._has_items or not (attempt.was_refused or self._retries_left):
+                        raise
                 if not attempt.was_refused:
                     self._retries_left -= 1
                     self._last_loss = error
@@ -181,8 +184,12 @@ class RemoteStream:
                 await trio.sleep(RETRY_DELAY)
             else:
                 self._has_items = True
-                self._call.request = None
-                return item
+                if not self._call.definition.is_watch:
+                    self._call.request = None
+                    return item
+                if (encoded := encode(item)) != self._last_item:  # A new attempt repeats the state.
+                    self._last_item = encoded
+                    return item
         await trio.lowlevel.checkpoint()
         raise self._closed_error()
 

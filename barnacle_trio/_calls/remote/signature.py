@@ -5,6 +5,7 @@ import typing
 from collections import abc
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from inspect import Parameter
 from typing import Annotated, Any, NamedTuple
 
@@ -29,7 +30,7 @@ MAX_COMMAND_LINE_BYTES = 2 * 1024 * 1024  # As on Linux.
 
 _ASYNC_ITERATORS = (abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator)
 _ITERATORS = (abc.Iterator, abc.Generator, *_ASYNC_ITERATORS)
-_CALL_OPTIONS = ("node", "timeout", "retries", "start_timeout")
+_CALL_OPTIONS = ("node", "timeout", "retries", "start_timeout", "idempotency_key")
 
 
 class _Slot(NamedTuple):
@@ -63,12 +64,17 @@ class _Slot(NamedTuple):
 class Signature:
     """Converts one function's arguments and results to and from Erlang terms, by annotation.
 
+    With ``for_store``, the arguments are those of a planned call; see `converter_for`.
+
     Raises:
       ConfigurationError: an annotation is not supported.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, style: Style) -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str, style: Style, *, for_store: bool = False
+    ) -> None:
         self.name = name
+        self._for_store = for_store
         self._style = style
         self._signature = signature_of(function)
         hints = function_hints(function)
@@ -177,9 +183,12 @@ class Signature:
 
     def _slot(self, position: str, annotation: Any, *, is_result: bool = False) -> _Slot:
         label = f"{self.name}(): {position}"
+        is_stored = self._for_store and not is_result
+        find = partial(
+            converter_for, annotation, self._style, packs=not is_stored, for_store=is_stored
+        )
         try:
-            caller = converter_for(annotation, self._style, packs=True)
-            worker = converter_for(annotation, self._style, is_strict=True, packs=True)
+            caller, worker = find(is_strict=is_stored), find(is_strict=True)
         except ConfigurationError as error:
             raise ConfigurationError(f"{label}: {error}") from None
         sender, receiver = (worker, caller) if is_result else (caller, worker)
@@ -187,9 +196,7 @@ class Signature:
         if not sender.has_models:
             return slot
 
-        dump = converter_for(
-            annotation, self._style, is_strict=is_result, for_python=True, packs=True
-        ).dump
+        dump = find(is_strict=is_result or is_stored, for_python=True).dump
         return slot._replace(dump_for_python=dump) if is_result else slot._replace(dump=dump)
 
     # -- arguments --------------------------------------------------------------------------------
@@ -297,6 +304,22 @@ class Signature:
             if has_keywords:
                 return {ARGS: list(terms[:-1]), KWARGS: terms[-1]}
         return {ARGS: list(terms)}
+
+    def by_name(self, request: dict[Any, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Return the terms of a request, of which as many as possible are keyword arguments.
+
+        They then mean the same to a version of the function whose parameters have another order.
+        The first argument, which is the key, stays positional.
+        """
+        terms, keywords = list(request.get(ARGS, [])), named_items(request.get(KWARGS, {})) or {}
+        if not terms:
+            terms = [keywords.pop(self._positional[0].position)]
+        while 1 < len(terms) <= len(self._positional):
+            name = self._positional[len(terms) - 1].position
+            if name not in self._indexes or name in keywords:
+                break
+            keywords[name] = terms.pop()
+        return terms, keywords
 
     def with_defaults(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 import trio
 
 from barnacle_trio._execution.failure import Failure
-from barnacle_trio._owners.locks.driver import Lock
 from barnacle_trio.etf import Atom
 from .block import Block
 from .blocks import BlockTable
@@ -31,6 +30,10 @@ class Stage(Enum):
     SERVING = auto()
     FINISHING = auto()  # The running calls finish. Only nested work is admitted.
     CLOSING = auto()  # The keys close, or were cancelled. Nothing is admitted.
+
+
+class Lock(Protocol):
+    is_used: bool  # Whether any code has run under it.
 
 
 class Owner(Protocol):

@@ -61,8 +61,7 @@ class KeyType:
     def locate(self, key: Any) -> tuple[int, bytes]:
         """Return a key's shard, and bytes that are equal for two keys exactly if the keys are."""
         encoded = _encode(self._converter.dump(key))
-        digest = sha256(encoded).digest()
-        return (digest[0] << 8 | digest[1]) % SHARD_COUNT, encoded
+        return shard_of_encoded(encoded), encoded
 
     def shard_of(self, key: Any) -> int:
         return self.locate(key)[0]
@@ -70,6 +69,12 @@ class KeyType:
     def decode(self, encoded: bytes) -> Any:
         """Return the key for the bytes of `locate`."""
         return self._converter.load(decode_bare(encoded)[0])
+
+
+def shard_of_encoded(encoded: bytes) -> int:
+    """Return the shard for the bytes of `KeyType.locate`."""
+    digest = sha256(encoded).digest()
+    return (digest[0] << 8 | digest[1]) % SHARD_COUNT
 
 
 def describe_key(key: object) -> str:

@@ -1,12 +1,15 @@
 """Requests and releases the locks of one `Shards`, many at a time."""
 
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from itertools import groupby
 from operator import attrgetter
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
-from barnacle_trio._core.loop.joining import Joining
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._calls.host import NodeParts
 from barnacle_trio._owners.locks.driver import Driver, Lock
 from barnacle_trio._owners.locks.lock_set import LockSet
 from barnacle_trio._owners.rules.claim import Kind
@@ -14,6 +17,29 @@ from barnacle_trio.etf import Atom
 from .shard import Shard
 
 LOCK_TAG = Atom("barnacle_shard")
+
+
+class Locks(Protocol):
+    """Decides when a node may hold the shards that it wants, and tells each `Shard`."""
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why this node may hold no shard now, if that is so. It completes the node's name."""
+
+    def watching(self, on_change: Callable[[], None]) -> AbstractContextManager[None]:
+        """Call ``on_change`` during the block whenever `obstacle` may have changed."""
+
+    def holder(self, shard: Shard) -> NodeName | None:
+        """Return the node that is known to hold a shard."""
+
+    def renew(self, shard: Shard) -> None:
+        """End the lock of a shard that is not held, and request a new one if it is wanted."""
+
+    async def run(self) -> None:
+        """Work until cancelled. No shard may be held or wanted by then."""
+
+    def stop(self) -> None:
+        """Give up everything, after `run`. That may be called again."""
 
 
 class _ShardSet(LockSet):
@@ -33,16 +59,17 @@ class _ShardSet(LockSet):
 
 
 class ShardLocks:
-    """Collects the wishes of shards, which `run` passes on together.
+    """The `Locks` of keys in memory. It collects the wishes of shards, and passes them on together.
 
     ``throttle`` is shared by all `Shards` of a node. They often change at the same moment, and
     would block the event loop if they all made their thousand requests in one pass.
     """
 
-    def __init__(self, name: str, driver: Driver, joining: Joining, throttle: trio.Lock) -> None:
+    def __init__(self, name: str, host: NodeParts, throttle: trio.Lock) -> None:
         self._name = name.encode()
-        self._driver = driver
-        self._joining = joining
+        self._driver = host.cluster.driver
+        self._cluster_locks = host.cluster.locks
+        self._joining = host.joining
         self._throttle = throttle
         self._set: _ShardSet | None = None
         self._locks: dict[Shard, Lock] = {}
@@ -51,11 +78,27 @@ class ShardLocks:
         self._to_release: list[Lock] = []
         self._changed = trio.Event()
 
-    def name_of(self, shard: Shard) -> Any:
+    @property
+    def obstacle(self) -> str | None:
+        stop = self._driver.stop
+        return None if stop is None else f"is stopped: {stop.reason}"
+
+    @contextmanager
+    def watching(self, on_change: Callable[[], None]) -> Iterator[None]:
+        self._driver.change_callbacks.add(on_change)
+        try:
+            with self._driver.needed():
+                yield
+        finally:
+            self._driver.change_callbacks.discard(on_change)
+
+    def holder(self, shard: Shard) -> NodeName | None:
+        return self._cluster_locks.holder(self._name_of(shard))
+
+    def _name_of(self, shard: Shard) -> Any:
         return (LOCK_TAG, self._name, shard.index)
 
     def renew(self, shard: Shard) -> None:
-        """End the lock of a shard that is not held, and request a new one if it is wanted."""
         if (lock := self._locks.pop(shard, None)) is not None:
             del self._shards[lock]
             self._to_release.append(lock)
@@ -67,7 +110,6 @@ class ShardLocks:
 
     @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
-        """Pass the wishes on until cancelled. No shard may be held or wanted by then."""
         while True:
             await self._changed.wait()
             if self._to_request:
@@ -103,7 +145,7 @@ class ShardLocks:
             self._set = _ShardSet(self._driver, self._shards)
             self._set.on_exit = self._on_exit
         for shard in shards:
-            lock = self._locks[shard] = self._set.create(self.name_of(shard), Kind.SHARD)
+            lock = self._locks[shard] = self._set.create(self._name_of(shard), Kind.SHARD)
             self._shards[lock] = shard
         self._set.want([self._locks[shard] for shard in shards])
 

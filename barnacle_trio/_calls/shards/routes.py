@@ -11,6 +11,7 @@ from typing import Any
 
 import trio
 
+from barnacle_trio._base.containers import BoundedDict
 from barnacle_trio._calls.jobs.pending import PendingJob
 from barnacle_trio._status.conditions import format_duration
 from .declaration import Shards
@@ -20,6 +21,7 @@ from .view import ShardView
 
 # Seconds for which the cause in a redirect counts as current. A worker repeats it each second.
 CAUSE_LIFETIME = 2.0
+MAX_KEY_CAUSES = 1000
 
 type OnFirst = Callable[[PendingJob], None]
 
@@ -51,6 +53,9 @@ class Routes:
         self._workers = view.workers
         self._redirects: dict[int, str] = {}  # By shard, since the view has last changed.
         self._causes: dict[int, tuple[str, float]] = {}  # By shard, with the time of each.
+        # By key, what the last call that had to wait at the owner has waited for, and until when.
+        self._key_waits = BoundedDict[bytes, tuple[str | None, float]](MAX_KEY_CAUSES)
+        self._is_stored = shards._is_stored
 
     # -- where a call goes ------------------------------------------------------------------------
 
@@ -97,13 +102,19 @@ class Routes:
             return f"its key belongs to {node}, which does not serve the function"
         return None
 
+    def record_wait(self, job: PendingJob, now: float) -> None:
+        """Remember what a call waits for. If it is the database, so do the calls behind it."""
+        if self._is_stored:
+            self._key_waits[job.address.key] = (job.held_for, now)
+
     def explain_wait(self, job: PendingJob, since: float, now: float) -> str | None:
         """Return what has held a call back, if that took most of the time from ``since``."""
         waited = min(job.held_until, now) - since
         if waited <= 0 or waited < (now - since) / 2:
             return None
 
-        cause = job.held_for
+        cause_ahead, reported_at = self._key_waits.get(job.address.key, (None, now))
+        cause = job.held_for or (cause_ahead if reported_at >= since else None)
         if cause is None:
             key = describe_key(self._keys.decode(job.address.key))
             cause = f"the key {key}, which is busy with earlier calls of this node"

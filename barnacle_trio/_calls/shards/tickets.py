@@ -52,6 +52,11 @@ class Ticket(ABC):
     def label(self) -> str:
         """The name of the call's function."""
 
+    @property
+    def delay(self) -> str | None:
+        """What an admitted call waits for outside its function. It completes "it waits for"."""
+        return None
+
     @abstractmethod
     def running_call(self) -> RunningCall | None:
         """Return the run of an admitted call, unless that still waits for a slot."""

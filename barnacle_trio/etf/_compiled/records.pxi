@@ -83,7 +83,7 @@ cdef class RecordDumper(RecordLoop):
     cdef tuple classes
     cdef frozenset exempt, settings  # Of `OtherAttributes`, or None if only `check` can tell.
     cdef object check
-    cdef bint is_dict, is_model, has_plain_fields, requires_flags
+    cdef bint is_dict, is_model, has_plain_fields, requires_flags, is_stored
     cdef dict template_with_flags
 
     def __init__(self, fallback, direction, steps, record, unset, requires_flags):
@@ -93,6 +93,7 @@ cdef class RecordDumper(RecordLoop):
         if record.other_attributes is not None and not record.other_attributes.slots:
             self.exempt = record.other_attributes.exempt
             self.settings = record.other_attributes.settings
+            self.is_stored = record.other_attributes.is_stored
         self.is_dict = dict in record.classes
         self.is_model = record.unset is not None
         self.has_plain_fields = record.has_plain_fields
@@ -174,7 +175,9 @@ cdef class RecordDumper(RecordLoop):
         if self.exempt is None:
             return True
         for name in <dict?>value.__dict__:
-            if name not in self.exempt and (not name.startswith("_") or name in self.settings):
+            if name in self.exempt:
+                continue
+            if self.is_stored or not name.startswith("_") or name in self.settings:
                 return True
         return False
 

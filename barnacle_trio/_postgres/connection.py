@@ -1,20 +1,19 @@
 """A PostgreSQL connection that uses libpq's asynchronous API, so it needs no threads."""
 
 import re
-from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from secrets import token_hex
 
 import trio
 from psycopg import Error, pq
-from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus, PGnotify, PollingStatus
+from psycopg.pq import ConnStatus, DiagnosticField, ExecStatus, Format, PGnotify, PollingStatus
 from psycopg.pq.abc import PGconn, PGresult
 
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._base.formatting import first_line
 from barnacle_trio._base.net.sockets import close_on_fork
 from barnacle_trio._base.values import wait_any
-from barnacle_trio.strategies._base import first_line
-from .dsn import hide_password
+from .dsn import Dsn, hide_password, resolve
 
 # Seconds to wait for the server's response to a statement.
 STATEMENT_TIMEOUT = 5.0
@@ -44,12 +43,47 @@ class PostgresError(Exception):
 
     ``permanent`` is true if the error will persist until someone fixes it, such as a wrong password
     or a missing permission. The message is a single line and never contains a password.
+    ``sqlstate`` is the server's code, if it has rejected a statement.
     """
 
-    def __init__(self, reason: str, *, permanent: bool = False) -> None:
+    def __init__(self, reason: str, *, permanent: bool = False, sqlstate: bytes = b"") -> None:
         self.reason = hide_password(reason)
         super().__init__(self.reason)
         self.permanent = permanent
+        self.sqlstate = sqlstate
+
+
+async def connect_to_any[T](
+    dsn: Dsn, attempt: Callable[[Mapping[str, str], float], Awaitable[T]]
+) -> T:
+    """Call ``attempt`` with each address of a DSN and its timeout, until one call succeeds.
+
+    Raises:
+      PostgresError: All have failed. The message has each reason.
+    """
+    connect_timeout = dsn.connect_timeout
+    try:
+        targets = dsn.targets()
+    except ConfigurationError as error:
+        # The service file has changed since the DSN was validated.
+        raise PostgresError(str(error), permanent=True) from None
+
+    errors: list[PostgresError] = []
+    for target in targets:
+        try:
+            addresses = await resolve(target)
+        except OSError as error:
+            errors.append(PostgresError(f"{target['host']}: {error.strerror or error}"))
+            continue
+
+        for address in addresses:
+            try:
+                return await attempt(address, connect_timeout)
+            except PostgresError as error:
+                errors.append(error)
+
+    reasons = dict.fromkeys(error.reason for error in errors)
+    raise PostgresError("; ".join(reasons), permanent=any(error.permanent for error in errors))
 
 
 async def connect(conninfo: bytes, *, connect_timeout: float) -> PostgresConnection:
@@ -78,7 +112,8 @@ async def connect(conninfo: bytes, *, connect_timeout: float) -> PostgresConnect
 class PostgresConnection:
     """A connection to a PostgreSQL server.
 
-    Only one task may use it at a time. It must not be used again after a `PostgresError`.
+    Only one task may use it at a time. It must not be used again after a cancellation, or after a
+    `PostgresError` without a ``sqlstate``.
     """
 
     def __init__(self, pgconn: PGconn) -> None:
@@ -121,12 +156,21 @@ class PostgresConnection:
     def fileno(self) -> int:
         return self._pgconn.socket
 
+    @property
+    def announced_backend_pid(self) -> int:
+        """The PID that the server has reported at startup. A pooler makes one up."""
+        return self._pgconn.backend_pid
+
     def close(self) -> None:
         self._pgconn.finish()  # This does not block.
 
     async def listen(self, channel: str) -> None:
         quoted = channel.replace('"', '""')  # LISTEN does not accept query parameters.
-        await self._execute(f'LISTEN "{quoted}"'.encode())
+        try:
+            await self._execute(f'LISTEN "{quoted}"'.encode())
+        except PostgresError as error:
+            advice = "a standby cannot LISTEN; connect to the primary, or list both: host=a,b"
+            raise _with_advice(error, _SQLSTATE_READ_ONLY, advice) from None
 
     async def unlisten(self, channel: str) -> None:
         quoted = channel.replace('"', '""')
@@ -142,40 +186,67 @@ class PostgresConnection:
         # Two statements allow no parameters. SET LOCAL cannot reach a pooler's other clients.
         quote = pq.Escaping(self._pgconn).escape_literal
         arguments = quote(channel.encode()), quote(payload.encode())
-        await self._execute(
-            _SET_LOCK_TIMEOUT + b"; SELECT pg_catalog.pg_notify(%s, %s)" % arguments
+        try:
+            await self._execute(
+                _SET_LOCK_TIMEOUT + b"; SELECT pg_catalog.pg_notify(%s, %s)" % arguments
+            )
+        except PostgresError as error:
+            advice = "NOTIFY waits for another session's commit; is a synchronous standby down?"
+            raise _with_advice(error, _SQLSTATE_LOCK_TIMEOUT, advice) from None
+
+    async def execute_script(self, script: bytes, seconds: float) -> None:
+        """Execute several statements as one transaction, within so many seconds."""
+        await self._exchange(partial(self._pgconn.send_query, script), seconds)
+
+    async def execute_binary(
+        self, statement: bytes, values: Sequence[bytes | None], types: Sequence[int], seconds: float
+    ) -> PGresult:
+        """Execute a statement whose parameters and results are in the binary format."""
+        formats = [Format.BINARY] * len(values)
+        send = self._pgconn.send_query_params
+        return await self._exchange(
+            partial(send, statement, values, types, formats, Format.BINARY), seconds
         )
 
     async def _execute(self, statement: bytes) -> bytes | None:
         """Execute a statement and return the first value of its result, or None."""
-        pgconn = self._pgconn
-        value: bytes | None = None
-        try:
-            with trio.fail_after(STATEMENT_TIMEOUT):
-                pgconn.send_query(statement)
-                while pgconn.flush():
-                    # The server may stop reading until we have read what it sent.
-                    await wait_any(
-                        partial(trio.lowlevel.wait_readable, pgconn.socket),
-                        partial(trio.lowlevel.wait_writable, pgconn.socket),
-                    )
-                    pgconn.consume_input()
+        result = await self._exchange(
+            partial(self._pgconn.send_query, statement), STATEMENT_TIMEOUT
+        )
+        return result.get_value(0, 0) if result.ntuples else None
 
+    async def _exchange(self, send: Callable[[], None], seconds: float) -> PGresult:
+        """Send a request, and return its last result, or raise its error."""
+        results: list[PGresult] = []
+        try:
+            with trio.fail_after(seconds):
+                send()
+                await self._flush()
                 while (result := await self._next_result()) is not None:
-                    if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
-                        raise _error_from_result(result)
-                    if result.ntuples:
-                        value = result.get_value(0, 0)
+                    results.append(result)
         except Error as error:
-            raise self._connection_lost_error(error) from None
+            if not any(map(_has_failed, results)):  # Otherwise, the server has given its reason.
+                raise self._connection_lost_error(error) from None
         except trio.TooSlowError:
             raise PostgresError(
-                f"the server did not respond to a statement within {STATEMENT_TIMEOUT:g} s"
+                f"the server did not respond to a statement within {seconds:g} s"
             ) from None
-        return value
+
+        if (failed := next(filter(_has_failed, results), None)) is not None:
+            raise _error_from_result(failed)
+        return results[-1]
+
+    async def _flush(self) -> None:
+        pgconn = self._pgconn
+        while pgconn.flush():
+            # The server may stop reading until we have read what it sent.
+            await wait_any(
+                partial(trio.lowlevel.wait_readable, pgconn.socket),
+                partial(trio.lowlevel.wait_writable, pgconn.socket),
+            )
+            pgconn.consume_input()
 
     async def _next_result(self) -> PGresult | None:
-        await trio.lowlevel.checkpoint()
         while self._pgconn.is_busy():
             await trio.lowlevel.wait_readable(self._pgconn.socket)
             self._pgconn.consume_input()
@@ -199,121 +270,18 @@ class PostgresConnection:
         return self._fatal_error or PostgresError(first_line(message or str(error)))
 
 
+def _has_failed(result: PGresult) -> bool:
+    return result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
+
+
 def _error_from_result(result: PGresult) -> PostgresError:
     sqlstate = result.error_field(DiagnosticField.SQLSTATE) or b""
     message = first_line(result.get_error_message())
-    if sqlstate == _SQLSTATE_READ_ONLY:
-        message += " (a standby cannot LISTEN; connect to the primary, or list both: host=a,b)"
-    elif sqlstate == _SQLSTATE_LOCK_TIMEOUT:
-        message += " (NOTIFY waits for another session's commit; is a synchronous standby down?)"
-
     is_temporary = sqlstate.startswith(_SQLSTATE_OPERATOR_INTERVENTION)
-    return PostgresError(message, permanent=not is_temporary)
+    return PostgresError(message, permanent=not is_temporary, sqlstate=sqlstate)
 
 
-# -- Detecting poolers that share sessions between clients -----------------------------------------
-
-# Seconds to wait for a probe notification from our second connection.
-PROBE_TIMEOUT = 5.0
-# Seconds to wait for another node's heartbeat. This is enough for the default interval.
-PEER_HEARTBEAT_TIMEOUT = 6.0
-
-# How many times two connections compare their backend PIDs. Poolers prefer the most recently used
-# session, so this quickly detects almost all sharing, before any LISTEN is executed.
-_PID_COMPARISON_ROUNDS = 5
-
-
-async def check_dedicated_session(
-    connection: PostgresConnection,
-    open_connection: Callable[[], Awaitable[PostgresConnection]],
-    channel: str,
-) -> PostgresError | None:
-    """Check that a new connection has a server session of its own, which LISTEN requires.
-
-    At startup, a server reports the real PID of its backend, whereas a pooler makes one up. Only in
-    the second case does the check briefly open a second connection.
-
-    Returns:
-      None if the session is dedicated. If the second connection could not be opened, the check is
-      inconclusive and that error is returned.
-
-    Raises:
-      PostgresError: A pooler shares the session between clients.
-    """
-    backend_pid = await connection.query_backend_pid()
-    if backend_pid == connection._pgconn.backend_pid:
-        return None
-
-    try:
-        other = await open_connection()
-    except PostgresError as error:
-        return PostgresError(
-            f"{error.reason} (checking this pooler briefly requires a second connection)",
-            permanent=error.permanent,
-        )
-
-    with closing(other):
-        for _ in range(_PID_COMPARISON_ROUNDS):
-            other_pid = None
-            with suppress(PostgresError):
-                other_pid = await other.query_backend_pid()
-
-            current_pid = await connection.query_backend_pid()
-            if current_pid != backend_pid or other_pid == backend_pid:
-                raise _shared_session_error(connection)
-            if other_pid is None:
-                # We got a response while the other client had to wait, so the session is ours.
-                return None
-
-        if not await _probe_is_delivered(connection, other, channel):
-            raise _shared_session_error(connection)
-    return None
-
-
-async def receives_while_idle(connection: PostgresConnection) -> bool:
-    """Return whether a notification arrives while idle, which proves that the session is dedicated.
-
-    This check needs no second connection, but it relies on other nodes sending heartbeats.
-    """
-    # Discard notifications that arrived with a response, because a shared session gets those too.
-    connection.receive_nowait()
-    return await _wait_for_notification(connection, PEER_HEARTBEAT_TIMEOUT)
-
-
-async def _probe_is_delivered(
-    connection: PostgresConnection, other: PostgresConnection, channel: str
-) -> bool:
-    """Return whether a notification sent by ``other`` reaches the idle ``connection``."""
-    payload = f"?{token_hex(8)}"
-    await connection.listen(channel)
-    await other.notify(channel, payload)
-    if await _wait_for_notification(connection, PROBE_TIMEOUT, payload.encode()):
-        return True
-
-    # Unsubscribe, or the pooler's other clients would receive the channel's notifications.
-    with suppress(PostgresError):
-        await connection.unlisten(channel)
-    return False
-
-
-async def _wait_for_notification(
-    connection: PostgresConnection, max_wait: float, payload: bytes | None = None
-) -> bool:
-    """Return whether a notification arrives in time. If ``payload`` is given, it must match."""
-    await trio.lowlevel.checkpoint()
-    with trio.move_on_after(max_wait):
-        while True:
-            for notification in connection.receive_nowait():
-                if payload is None or notification.extra == payload:
-                    return True
-            await connection.wait_readable()
-    return False
-
-
-def _shared_session_error(connection: PostgresConnection) -> PostgresError:
-    return PostgresError(
-        f"{connection.host} is a pooler that shares sessions between clients (transaction or "
-        "statement mode), so LISTEN does not work; connect directly to the server, or use a pooler "
-        "in session mode",
-        permanent=True,
-    )
+def _with_advice(error: PostgresError, sqlstate: bytes, advice: str) -> PostgresError:
+    if error.sqlstate != sqlstate:
+        return error
+    return PostgresError(f"{error.reason} ({advice})", permanent=True, sqlstate=sqlstate)

@@ -104,15 +104,15 @@ def hide_password(text: str) -> str:
     return re.sub(r"(?is)(password|pwd)\s*=.*", rf"\1=... ({advice})", text)
 
 
-def parse_dsn(text: str) -> Dsn:
-    """Parse a URL, ``key=value`` pairs or an empty string.
+def parse_dsn(text: str, subject: str = "dsn for postgres()") -> Dsn:
+    """Parse a URL, ``key=value`` pairs or an empty string. ``subject`` names it in errors.
 
     Raises:
       ConfigurationError: The DSN is invalid. The message omits anything that could be a password.
     """
     if str(text).startswith(_URL_PREFIXES) and not _UNAMBIGUOUS_URL.fullmatch(str(text)):
         raise ConfigurationError(
-            "invalid dsn for postgres(): cannot tell where the password in the URL ends; in the "
+            f"invalid {subject}: cannot tell where the password in the URL ends; in the "
             "user, password and database, write %2F for /, %3F for ?, %3A for : and %40 for @, and "
             "check that the port is a number (the dsn is not shown, as it may contain a password)"
         )
@@ -120,16 +120,16 @@ def parse_dsn(text: str) -> Dsn:
     parameters = _try_parse(text)
     if parameters is None:
         # libpq's error can quote the password, so it must not become this exception's context.
-        raise ConfigurationError(f"invalid dsn for postgres(): {_describe_parse_error(text)}")
+        raise ConfigurationError(f"invalid {subject}: {_describe_parse_error(text)}")
 
     if "@" in parameters.get("host", "").lstrip("@"):
         raise ConfigurationError(
-            "invalid dsn for postgres(): the host contains @; in a URL's password, write %40 for @"
+            f"invalid {subject}: the host contains @; in a URL's password, write %40 for @"
         )
     if parameters.get("dbname", "").startswith(_URL_PREFIXES):
         # libpq would use the URL as a literal database name.
         raise ConfigurationError(
-            "invalid dsn for postgres(): dbname must not be a URL; pass the URL itself as the dsn"
+            f"invalid {subject}: dbname must not be a URL; pass the URL itself as the dsn"
         )
 
     dsn = Dsn(parameters)
@@ -137,7 +137,7 @@ def parse_dsn(text: str) -> Dsn:
 
     problem = _find_invalid_value(parameters)
     if problem is not None:
-        raise ConfigurationError(f"invalid dsn for postgres(): {hide_password(problem)}")
+        raise ConfigurationError(f"invalid {subject}: {hide_password(problem)}")
     return dsn
 
 

@@ -1,0 +1,99 @@
+"""The store of in-memory nodes. It uses no thread, needs no polling, and follows Trio's clock."""
+
+import math
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import trio
+
+from . import statements
+from .interface import Change, Connection, Database, Value
+from .sqlite import SqliteConnection, open_handle
+
+
+class _Clock:
+    """Trio's clock, set to the system's time at its first use."""
+
+    def __init__(self) -> None:
+        self._clock: trio.abc.Clock | None = None
+        self._offset = time.time()
+
+    def follow_current_run(self) -> None:
+        clock = trio.lowlevel.current_clock()
+        if clock is not self._clock:
+            self._offset = self.now() - clock.current_time()
+            self._clock = clock
+
+    def now(self) -> float:
+        return self._offset + (0.0 if self._clock is None else self._clock.current_time())
+
+
+class MemoryDatabase(Database):
+    label = "memory"
+    poll_interval = math.inf
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._clock = _Clock()
+        self._connection: _SharedConnection | None = None  # Most networks never need it.
+
+    def now(self) -> float:
+        return self._clock.now()
+
+    def time_of(self, timestamp: float) -> float:
+        # A mock clock does not move `datetime.now()`, from which programs compute their times.
+        return self.now() + timestamp - time.time()
+
+    async def connect(self, *, may_create: bool = False) -> Connection:
+        await trio.lowlevel.checkpoint()
+        self._clock.follow_current_run()
+        if self._connection is None:
+            handle = open_handle("file::memory:", self._clock.now)
+            self._connection = _SharedConnection(handle, self.subscribers)
+            weakref.finalize(self._connection, handle.close)
+            self._connection.create_now(uuid.uuid7().bytes)
+        return self._connection
+
+    async def wait_until_idle(self) -> None:
+        """Wait until no planned call is due."""
+        connection = await self.connect()
+        while True:
+            changed = trio.Event()
+            self.subscribers[changed.set] = None
+            try:
+                if not await connection.query(statements.ANY_DUE_CALL, self.now()):
+                    return
+                await changed.wait()
+            finally:
+                del self.subscribers[changed.set]
+
+
+class _SharedConnection(SqliteConnection):
+    """All nodes use this one. Nothing interrupts a statement, so they cannot get in its way."""
+
+    def __init__(self, handle: Any, subscribers: dict[Callable[[], None], None]) -> None:
+        super().__init__(handle)
+        self._subscribers = subscribers
+
+    def close(self) -> None:
+        pass
+
+    async def query(self, statement: str, *values: Value) -> list[tuple[Any, ...]]:
+        await trio.lowlevel.checkpoint()
+        changes = self._handle.total_changes
+        rows = await super().query(statement, *values)
+        if self._handle.total_changes != changes:
+            self._report_change()
+        return rows
+
+    async def save(self, changes: Sequence[Change]) -> list[bool]:
+        saved = await super().save(changes)
+        self._report_change()
+        return saved
+
+    def _report_change(self) -> None:
+        for subscriber in tuple(self._subscribers):
+            subscriber()

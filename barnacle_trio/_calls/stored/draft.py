@@ -1,0 +1,135 @@
+"""What a function sees of its key, and all that it changes. Only a save makes any of it real."""
+
+from typing import Any
+
+from barnacle_trio._base.errors import ConfigurationError
+from barnacle_trio._calls.shards.holders import Holder, current_holder
+from barnacle_trio._calls.shards.keys import describe_key
+from barnacle_trio._conversion.api import ConversionError
+from .databases.interface import Database, Plan
+from .states import Fields, StateCodec
+
+ABSENT: Any = object()  # The state of a key that has none.
+_UNREAD: Any = object()
+
+MAX_PLANS = 10_000  # of one call
+MAX_PLANNED_BYTES = 16 * 1024 * 1024
+
+
+class Draft:
+    """The function's thread or task uses it, and the event loop only before and afterwards.
+
+    Attributes:
+      stored: the state in the database, as far as this worker knows.
+      encoded: the state to save. `seal` sets it.
+      ended: the ids of the key's planned calls that the save deletes.
+      is_unreadable: whether the function has met a state that its class cannot load.
+    """
+
+    def __init__(
+        self, name: str, holder: Holder, codec: StateCodec, database: Database, *, is_nested: bool
+    ) -> None:
+        self.name = name
+        self.key = holder.key
+        self.database = database
+        self.stored: bytes | None = None
+        self.encoded: bytes | None = None
+        self.plans: dict[bytes, Plan] = {}
+        self.ended: list[bytes] = []
+        self.ends_timers = False
+        self.is_unreadable = False
+        self.is_over = False
+
+        self._codec = codec
+        self._is_nested = is_nested
+        self._state = _UNREAD
+        self._unknown: Fields = {}
+        self._planned_bytes = 0
+        self._as_loaded: bytes | None = None  # Only for a nested call.
+
+    # -- the state --------------------------------------------------------------------------------
+
+    @property
+    def has_state(self) -> bool:
+        return self.stored is not None if self._state is _UNREAD else self._state is not ABSENT
+
+    def read(self) -> Any:
+        """Return the state, which this call does not share with any other, or `ABSENT`."""
+        if self._state is _UNREAD:
+            self._state = ABSENT if self.stored is None else self._load(self.stored)
+        return self._state
+
+    def _load(self, data: bytes) -> Any:
+        try:
+            state, self._unknown = self._codec.decode(data)
+            if self._is_nested:  # Filling in a new field's default is no change of the function's.
+                self._as_loaded = self._codec.encode(state, self._unknown, data)
+        except ConversionError as error:
+            self.is_unreadable = True
+            raise self._locate(error) from None
+        return state
+
+    def write(self, state: Any) -> None:
+        self.read()  # The old state may have fields that this version must keep.
+        self._state = state
+
+    def delete(self) -> None:
+        """This needs no load, so it also removes a state that the class cannot read."""
+        self._state, self._unknown = ABSENT, {}
+        self.ends_timers = True
+        self.plans = {plan.id: plan for plan in self.plans.values() if not plan.is_timer}
+
+    # -- planned calls ----------------------------------------------------------------------------
+
+    def plan(self, plan: Plan) -> None:
+        size = self._planned_bytes + len(plan.arguments)
+        if len(self.plans) >= MAX_PLANS or size > MAX_PLANNED_BYTES:
+            raise ConfigurationError(
+                f"one call can plan {MAX_PLANS} calls, with {MAX_PLANNED_BYTES // 2**20} MiB of "
+                "arguments: plan a part, and a call that continues with the rest"
+            )
+        self._planned_bytes = size
+        self.plans[plan.id] = plan
+
+    def cancel(self, timer: bytes) -> None:
+        if self.plans.pop(timer, None) is None:
+            self.ended.append(timer)
+
+    # -- the end ----------------------------------------------------------------------------------
+
+    def seal(self) -> None:
+        """Encode the state, now that the function has returned. An error fails the call."""
+        self.is_over = True
+        if self._state is _UNREAD:
+            self.encoded, is_changed = self.stored, False
+        else:
+            self.encoded = None if self._state is ABSENT else self._encode()
+            is_changed = self.encoded != self._as_loaded
+
+        if self._is_nested and (is_changed or self.has_effects):
+            raise RuntimeError(
+                f"a call that would change the key {describe_key(self.key)} of {self.name!r} was "
+                "made from a transaction, which could still fail or be repeated, so nothing has "
+                "changed: plan the call with call_soon(), which is saved with that transaction"
+            )
+
+    @property
+    def has_effects(self) -> bool:
+        """Whether there is anything to save besides the state."""
+        return bool(self.plans or self.ended or self.ends_timers)
+
+    def _encode(self) -> bytes:
+        try:
+            return self._codec.encode(self._state, self._unknown, self.stored)
+        except ConversionError as error:
+            raise self._locate(error) from None
+
+    def _locate(self, error: ConversionError) -> ConversionError:
+        return error._prepend_name(f"{self.name}[{describe_key(self.key)}]").with_traceback(None)
+
+
+def current_draft() -> Draft | None:
+    """Return the draft of the transaction to which the current code belongs, while that runs."""
+    holder = current_holder.get()
+    steps = None if holder is None else holder.steps
+    return None if steps is None or steps.draft.is_over else steps.draft

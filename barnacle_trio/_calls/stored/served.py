@@ -1,0 +1,139 @@
+"""One `Stored` on one worker."""
+
+from collections.abc import Set
+from typing import Any
+
+import trio
+
+from barnacle_trio._base.names import NodeName
+from barnacle_trio._base.validation import is_local
+from barnacle_trio._calls.jobs.protocol import SCOPE
+from barnacle_trio._calls.remote.caller import Caller
+from barnacle_trio._calls.remote.function import Definition
+from barnacle_trio._calls.remote.serving import FunctionServer
+from barnacle_trio._calls.shards.keys import MAX_KEY_BYTES
+from barnacle_trio._calls.shards.owner import ShardOwner
+from barnacle_trio.etf import Atom, DecodeError
+from .databases.interface import Change, Plan
+from .declaration import Stored
+from .grants import HOLDS, Grants, Identity, Send
+from .runner import Runner
+from .store import Store
+from .watchers import MAX_WATCHERS, Watchers
+
+PLANNED = Atom("planned")
+MAX_NOTICES = 32  # of one save. For more keys, a search is cheaper.
+MAX_SCANS = 16
+
+
+class ServedKeys:
+    """Joins the parts that serve a `Stored`.
+
+    Attributes:
+      functions: its functions that this node serves, by name.
+    """
+
+    def __init__(self, stored: Stored[Any, Any], store: Store, caller: Caller, send: Send) -> None:
+        host = self._host = caller.host
+        self.name = stored.name
+        self.codec = stored._codec
+        self.store = store
+        self.functions: dict[str, Definition] = {}
+        self.runner = Runner(self.name, store, caller, self.functions, self._served_shards)
+        self.watchers = Watchers(stored, store)
+
+        is_bound = store.database.is_file and not is_local(host.name.host)
+        identity = Identity(store.id, host.name.host.encode() if is_bound else b"")
+        view, scope = host.shards.view(stored), host.groups.scope(SCOPE)
+        self.grants = Grants(self.name, identity, view, scope, send, self.runner.search)
+
+        self._stored = stored
+        self._send = send
+        self._owner: ShardOwner | None = None
+
+    def _served_shards(self) -> Set[int]:
+        return set() if self._owner is None else self._owner.served
+
+    async def run(
+        self, server: FunctionServer, *, task_status: trio.TaskStatus[ServedKeys]
+    ) -> None:
+        """Own shards, run their planned calls, and serve the two streams, until cancelled."""
+        stored = self._stored
+        # The limit on watchers is a refusal, so a few more must get a slot to be told.
+        watch = stored.watch.implement(self.watchers.watch, max_concurrent=MAX_WATCHERS + 100)
+        async with (
+            self._host.shards.attach(stored, locks=self.grants) as self._owner,
+            trio.open_nursery() as nursery,
+        ):
+            self.watchers.nursery = nursery
+            await nursery.start(server.serve, [watch])
+            nursery.start_soon(self._serve_scans, server)
+            nursery.start_soon(self.runner.run)
+            task_status.started(self)
+
+    async def _serve_scans(self, server: FunctionServer) -> None:
+        """Any worker can scan, except one whose store is not that of the others."""
+        grants = self.grants
+        scan = self._stored.scan.implement(self.watchers.scan, max_concurrent=MAX_SCANS)
+        while True:
+            while grants.obstacle is not None:
+                await grants.changed.wait()
+            if self._host.processes.phase.is_draining or self._host.processes.phase.is_closed:
+                return
+            async with trio.open_nursery() as nursery:
+                await nursery.start(server.serve, [scan])
+                while grants.refusal is None:
+                    await grants.changed.wait()
+                nursery.cancel_scope.cancel("this worker has another store")
+
+    # -- for transactions -------------------------------------------------------------------------
+
+    def locate(self, key: Any) -> tuple[object, bytes]:
+        """Return the tenure of a key's shard, and the key as the database has it."""
+        shard, encoded = self._stored._keys.locate(key)
+        return self.grants.tenure(shard), encoded
+
+    def on_saved(self, change: Change) -> None:
+        self.watchers.refresh(change.key)
+        if not change.plans:
+            return
+
+        first_calls: dict[tuple[str, bytes], Plan] = {}
+        for plan in change.plans:
+            if plan.is_timer:
+                self.runner.notify(plan.key, plan.function, plan.due)
+            else:
+                first_calls.setdefault((plan.name, plan.key), plan)
+        self._notify_owners(list(first_calls.values()))
+
+    # -- between workers --------------------------------------------------------------------------
+
+    def _notify_owners(self, plans: list[Plan]) -> None:
+        """Tell the owners of some keys about new calls. If that is lost, their look finds them."""
+        view = self._host.shards.view_by_name
+        if len(plans) > MAX_NOTICES:
+            for name in {plan.name for plan in plans}:
+                for node in view(name).workers:
+                    self._send(node, (PLANNED, name))
+            return
+
+        for plan in plans:
+            if (owner := view(plan.name).chosen(plan.shard)) is not None:
+                self._send(owner, (PLANNED, plan.name, plan.key, plan.function))
+
+    def receive(self, peer: NodeName, tag: Any, fields: list[Any]) -> None:
+        match fields:
+            case _ if tag is HOLDS:
+                self.grants.receive(peer, fields)
+            case [] if tag is PLANNED:
+                self.runner.search()
+            case [bytes(key), bytes(function)] if tag is PLANNED and self._is_key(key):
+                self.runner.notify(key, function.decode(errors="replace"))
+
+    def _is_key(self, encoded: bytes) -> bool:
+        """The runner puts these bytes into a request, so they must be exactly one key."""
+        keys = self._stored._keys
+        try:
+            return len(encoded) <= MAX_KEY_BYTES and keys.locate(keys.decode(encoded))[1] == encoded
+        except DecodeError, ValueError:
+            return False

@@ -1,0 +1,89 @@
+"""Converts a state to the bytes in its row and back, and refuses whatever would lose data."""
+
+from collections.abc import Callable
+from typing import Any
+
+from barnacle_trio._base.formatting import shorten
+from barnacle_trio._conversion.api import ConversionError, converter_for, within_limits
+from barnacle_trio._conversion.base import STRUCT, decoded_atom
+from barnacle_trio._conversion.containers import MAP_SET
+from barnacle_trio._conversion.hints import class_of, is_typed_dict, unwrap
+from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Map, decode, encode
+from barnacle_trio.etf._encode import canonical
+
+MAX_BYTES = 256 * 1024  # of a state, a receipt or a planned call, since conversion blocks the loop
+_LIMITS = Limits(max_bytes=MAX_BYTES + 1024)  # It stops a huge value early.
+_MEMBERS = Atom("map")
+
+type Fields = dict[Any, Any]  # The terms of fields, by their keys.
+
+
+class StateCodec:
+    """Any thread may use it. Both methods raise `ConversionError`, which names the field."""
+
+    def __init__(self, annotation: Any) -> None:
+        self._converter = converter_for(annotation, is_strict=True, for_store=True)
+        self._fields = {decoded_atom(name): name for name in self._converter.fields}
+        self._may_omit_fields = is_typed_dict(class_of(unwrap(annotation)))
+
+    def decode(self, data: bytes) -> tuple[Any, Fields]:
+        """Return a state, and the fields that only a newer version of its class has."""
+        try:
+            term = decode(data)
+        except DecodeError as error:
+            raise ConversionError(f"the row is damaged: {error}") from None
+        if not self._fields or type(term) is not dict or term.keys() <= self._fields.keys():
+            return self._converter.load(term), {}
+
+        unknown = {key: term.pop(key) for key in list(term) if key not in self._fields}
+        missing = [name for key, name in self._fields.items() if key not in term]
+        if missing and not self._may_omit_fields:
+            key = next(iter(unknown))
+            name = shorten(key.name if type(key) is Atom else key)
+            raise ConversionError(
+                f"the stored value has the field {name}, and the class has {missing[0]!r} instead, "
+                "so a value would be lost: keep the old field, and only add fields"
+            )
+        return self._converter.load(term), unknown
+
+    def encode(self, state: Any, unknown: Fields, stored: bytes | None) -> bytes:
+        """Return the bytes for a state. ``stored`` are those that it was loaded from, if any."""
+
+        def dump() -> Any:
+            terms.append(self._converter.dump(state))
+            return terms[0] | unknown if unknown else terms[0]
+
+        terms: list[Any] = []
+        data = encode_limited(dump, "split it among several keys")
+        if data != stored:
+            # A change in place passes no validator, but the next load does. It must not fail then.
+            self._converter.load(terms[0])
+        return data
+
+
+def encode_limited(dump: Callable[[], Any], remedy: str) -> bytes:
+    """Return the bytes for the term that ``dump`` returns. Equal sets give equal bytes."""
+    try:
+        term = within_limits(_LIMITS, dump)
+        data = encode(term, limits=_LIMITS)
+    except EncodeError as error:
+        raise ConversionError(
+            f"it cannot be stored in {MAX_BYTES // 1024} KiB ({error}): {remedy}"
+        ) from None
+    if len(data) > MAX_BYTES:
+        raise ConversionError(f"it has {len(data)} bytes, and the limit is {MAX_BYTES}: {remedy}")
+    # The order of a set differs between processes, so each new owner's first read would be a write.
+    return encode(_sort_sets(term)) if MAP_SET.wire in data else data
+
+
+def _sort_sets(term: Any) -> Any:
+    kind = type(term)
+    if kind is list or kind is tuple:
+        return kind(map(_sort_sets, term))
+    if kind is not dict and kind is not Map:
+        return term
+
+    if kind is dict and term.get(STRUCT) is MAP_SET and type(term.get(_MEMBERS)) in (dict, Map):
+        members = sorted(map(_sort_sets, term[_MEMBERS]), key=canonical)
+        return {STRUCT: MAP_SET, _MEMBERS: type(term[_MEMBERS])((key, []) for key in members)}
+    return kind((_sort_sets(key), _sort_sets(item)) for key, item in term.items())

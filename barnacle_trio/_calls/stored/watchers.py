@@ -1,0 +1,145 @@
+"""The streams `Stored.watch` and `Stored.scan` on a worker. Both show only what is saved."""
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from barnacle_trio._calls.shards.keys import describe_key
+from barnacle_trio._conversion.api import ConversionError
+from .databases import statements
+from .databases.interface import NO_ROW, Connection, Query, StoreError
+from .declaration import Stored
+from .store import Store
+
+MAX_WATCHERS = 10_000  # of one `Stored` on one worker
+# Seconds between two states of a key, for each of its watchers. Sending one takes a fraction of
+# that, so a popular key that changes all the time leaves most of the worker to the others.
+PAUSE_PER_WATCHER = 0.0005
+RETRY_DELAY = 1.0
+SCAN_ROWS = 100  # With the largest states, a page has 25 MiB.
+
+
+class _Watched:
+    """One key that has watchers.
+
+    Versions have no order. So only one load at a time may set the state, and no save does.
+    """
+
+    def __init__(self) -> None:
+        self.watchers = 0
+        self.version = NO_ROW
+        self.data: bytes | None = None
+        self.state: Any = None  # or the `ConversionError` for `data`
+        self.is_stale = trio.Event()
+        self.changed = trio.Event()
+        self.next_load = trio.Event()  # Set after the first load that has yet to begin.
+        self.scope = trio.CancelScope()
+
+    def refresh(self) -> None:
+        self.is_stale.set()
+
+
+class Watchers:
+    """The readers of one `Stored`."""
+
+    def __init__(self, stored: Stored[Any, Any], store: Store) -> None:
+        self.count = 0
+        self._stored = stored
+        self._store = store
+        self._keys: dict[bytes, _Watched] = {}
+        self.nursery: trio.Nursery
+
+    def queries(self) -> Iterator[tuple[Query, Callable[[], None]]]:
+        """Yield the version of each watched key, and what to call if the database has another."""
+        for key, watched in self._keys.items():
+            yield Query(self._stored.name, key, watched.version), watched.refresh
+
+    def refresh(self, key: bytes) -> None:
+        if key in self._keys:
+            self._keys[key].refresh()
+
+    async def watch(self, key: Any) -> AsyncIterator[Any]:  # noqa: ASYNC900 - executors close it
+        if self.count >= MAX_WATCHERS:
+            raise RuntimeError(
+                f"this worker has {MAX_WATCHERS} watchers of {self._stored.name!r}, which is the "
+                "limit: let several readers share one stream, or add workers"
+            )
+
+        _shard, encoded = self._stored._keys.locate(key)
+        if encoded not in self._keys:
+            self._keys[encoded] = _Watched()
+            self.nursery.start_soon(self._keep_loading, key, encoded, self._keys[encoded])
+        watched = self._keys[encoded]
+        watched.watchers += 1
+        self.count += 1
+        try:
+            # The reader may have seen a newer state than the last load, on another worker.
+            watched.refresh()
+            await watched.next_load.wait()
+            while True:
+                changed = watched.changed
+                if isinstance(watched.state, ConversionError):
+                    raise ConversionError(str(watched.state))
+                yield watched.state  # noqa: ASYNC119 - see above
+                await changed.wait()
+        finally:
+            watched.watchers -= 1
+            self.count -= 1
+            if not watched.watchers:
+                watched.scope.cancel("the key has no watchers any more")
+                del self._keys[encoded]
+
+    @trio.lowlevel.enable_ki_protection
+    async def _keep_loading(self, key: Any, encoded: bytes, watched: _Watched) -> None:
+        with watched.scope:
+            while True:
+                await watched.is_stale.wait()
+                loaded = watched.next_load
+                watched.is_stale, watched.next_load = trio.Event(), trio.Event()
+                has_changed = await self._load(key, encoded, watched)
+                loaded.set()
+                if has_changed:
+                    await trio.sleep(PAUSE_PER_WATCHER * watched.watchers)
+
+    async def _load(self, key: Any, encoded: bytes, watched: _Watched) -> bool:
+        while True:
+            with suppress(StoreError):  # Watchers outlast an outage.
+                row = await self._store.loads.ask(
+                    Query(self._stored.name, encoded, watched.version)
+                )
+                break
+            await trio.sleep(RETRY_DELAY)
+
+        previous, watched.version = watched.version, row.version
+        if row.version == previous or row.state == watched.data:
+            return False
+
+        watched.data = row.state
+        try:
+            watched.state = None if row.state is None else self._decode(key, row.state)
+        except ConversionError as error:
+            watched.state = error.with_traceback(None)
+        watched.changed.set()
+        watched.changed = trio.Event()
+        return True
+
+    def _decode(self, key: Any, data: bytes) -> Any:
+        try:
+            return self._stored._codec.decode(data)[0]
+        except ConversionError as error:
+            raise error._prepend_name(f"{self._stored.name}[{describe_key(key)}]") from None
+
+    async def scan(self) -> AsyncIterator[tuple[Any, Any]]:  # noqa: ASYNC900 - executors close it
+        last = b""
+
+        async def read_page(connection: Connection) -> list[tuple[Any, ...]]:
+            rows = await connection.query(statements.STATES, self._stored.name, last, SCAN_ROWS)
+            await connection.check()
+            return rows
+
+        while rows := await self._store.chores.ask(read_page):
+            for last, data in rows:
+                key = self._stored._keys.decode(last)
+                yield key, self._decode(key, data)  # noqa: ASYNC119 - see above
