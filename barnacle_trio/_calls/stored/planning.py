@@ -73,7 +73,7 @@ def call_at[**P](
     when: datetime, function: RemoteFunction[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> UUID:
     """Like `call_later`, for a `datetime` with a time zone. A time in the past means now."""
-    if not isinstance(when, datetime) or when.utcoffset() is None:
+    if not _is_aware(when):
         raise ConfigurationError(
             "when must be a datetime with a time zone, since workers may be in different ones, as "
             f"in datetime.now(UTC) + timedelta(hours=1), got {safe_repr(when)}"
@@ -97,6 +97,10 @@ def cancel_timer(timer: UUID) -> None:
             f"timer must be the UUID from call_later() or call_at(), got {safe_repr(timer)}"
         )
     _require_draft("cancel_timer").cancel(timer.bytes)
+
+
+def _is_aware(when: object) -> bool:
+    return isinstance(when, datetime) and when.utcoffset() is not None
 
 
 def _require_draft(method: str) -> Draft:

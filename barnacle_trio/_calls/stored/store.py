@@ -77,9 +77,11 @@ class Store:
 
     def forget_old_problems(self) -> None:
         """Forget the failures of the connections that nothing is using, and so nothing will try."""
-        for lane, link in zip((self.loads, self.saves), self._links, strict=False):
-            if lane.is_idle:
-                link.forget_problem()
+        load_link, save_link, _chore_link = self._links
+        if self.loads.is_idle:
+            load_link.forget_problem()
+        if self.saves.is_idle:
+            save_link.forget_problem()
 
     async def open(self) -> None:
         """Check the store. Raise `ConfigurationError` if a worker cannot start with it."""
@@ -117,8 +119,9 @@ async def _save(connection: Connection, changes: Sequence[Change]) -> list[bool]
 
 
 async def _postpone(connection: Connection, calls: Sequence[Postponement]) -> list[None]:
+    values: list[Any] = list(chain.from_iterable(calls))
     for statement in statements.postpone(len(calls)):
-        await connection.query(statement, *chain.from_iterable(calls))
+        await connection.query(statement, *values)
     return [None] * len(calls)
 
 
