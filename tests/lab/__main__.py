@@ -15,6 +15,7 @@ from tests.lab.overload import frozen_worker, overload
 from tests.lab.pairs import pairs
 from tests.lab.schedules import schedules
 from tests.lab.shapes import shapes
+from tests.lab.stored.processes import stored
 from tests.support.programs import require_hosts
 
 WITHOUT_ROOT = {
@@ -26,6 +27,7 @@ WITHOUT_ROOT = {
     "pairs": pairs,
     "schedules": schedules,
     "shapes": shapes,
+    "stored": stored,
 }
 SCENARIOS = {**scenarios.SCENARIOS, **WITHOUT_ROOT}
 
