@@ -6,9 +6,10 @@ A seed decides the cluster and its faults, and repeats its run exactly. The inva
 - Unless a fault is severe, no owner is cancelled, and no update of a key is lost.
 - While the cluster is healthy, everything soon gets an owner.
 - Shards also keep the rules in `counters.py`.
+- Stored keys keep those in `stored.py`, whatever the faults. Only ``workload=stored`` runs them.
 
-`schedule.py` runs one seed. `workloads.py` and `counters.py` have the nodes' programs, `faults.py`
-the faults, and `limits.py` the stated limits.
+`schedule.py` runs one seed. `workloads.py`, `counters.py` and `stored.py` have the nodes' programs,
+`faults.py` the faults, and `limits.py` the stated limits.
 """
 
 import json
@@ -45,6 +46,9 @@ async def schedules(seed=0, *, count=100, jobs=2, profile="", workload="", trace
     for name, number in sorted(Counter(result["profile"] for result in results).items()):
         trial.record(f"schedules of {name}", number, inf)
     trial.record("owners", sum(result["owners"] for result in results), inf)
+    counts = sum((Counter(result["counts"]) for result in results), Counter())
+    for name, number in sorted(counts.items()):
+        trial.record(name, number, inf)
     limits = Counter(limit for result in results for limit in result["limits"])
     for limit, number in limits.most_common():
         trial.record(f"two owners: {limit}", number, inf)

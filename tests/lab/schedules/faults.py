@@ -61,10 +61,11 @@ def _has_peers(process, *others):
 class Faults:
     """Each public method injects one fault into random nodes, if the cluster is large enough."""
 
-    def __init__(self, cluster, rng):
+    def __init__(self, cluster, rng, node_options):
         self.cluster = cluster
         self.periods = []
         self._rng = rng
+        self._node_options = node_options
         self._network = cluster.network
         self._unused_hosts = rng.sample(HOSTS, len(HOSTS))
         self._options = {}
@@ -85,7 +86,8 @@ class Faults:
 
     async def _start(self, host, listed_after=0.0):
         logger.info("%s starts with %s", host, self._options[host])
-        await self.cluster.start(host, listed_after=listed_after, **self._options[host])
+        options = self._options[host] | self._node_options(self.cluster, host)
+        await self.cluster.start(host, listed_after=listed_after, **options)
 
     def _shuffled_hosts(self):
         hosts = [process.host for process in self.cluster.living]

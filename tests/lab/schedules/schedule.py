@@ -18,6 +18,7 @@ from tests.lab.calls.replay import make_deterministic
 from tests.lab.schedules.counters import Counters
 from tests.lab.schedules.faults import PROFILES, Faults
 from tests.lab.schedules.limits import find_limit
+from tests.lab.schedules.stored import StoredKeys
 from tests.lab.schedules.workloads import MAX_PAUSE, Contenders
 from tests.lab.simulation import open_simulation
 from tests.lab.simulation.cluster import CURRENT_HOST
@@ -25,7 +26,7 @@ from tests.support.few_shards import few_shards
 
 logger = logging.getLogger("lab")
 
-WORKLOADS = {"contenders": Contenders, "shards": Counters}
+WORKLOADS = {"contenders": Contenders, "shards": Counters, "stored": StoredKeys}
 
 # All durations are in seconds.
 START_TIME = 8  # The faults begin after this time.
@@ -52,7 +53,7 @@ class Schedule:
             self.workload.run, discovery=self.discovery, seed=self.seed
         ) as cluster:
             self.witness = cluster.witness
-            self.faults = faults = Faults(cluster, self.rng)
+            self.faults = faults = Faults(cluster, self.rng, self.workload.node_options)
             await faults.start_cluster(self.rng.choice([3, 3, 4, 4, 5]))
             await trio.sleep(START_TIME)
 
@@ -78,7 +79,7 @@ class Schedule:
 
     def has_settled(self, cluster):
         owner_counts = {len(self.witness.owners(thing)) for thing in self.workload.things}
-        return owner_counts == {1} and _is_mesh(cluster)
+        return owner_counts <= {1} and _is_mesh(cluster)
 
     def check_overlaps(self):
         for overlap in self.witness.overlaps():
@@ -132,7 +133,7 @@ def run_seed(seed, profile, workload, *, trace):
     schedule = Schedule(seed, profile, workload)
     log = Log(schedule)
     logging.basicConfig(handlers=[log], format="%(message)s", level="ERROR", force=True)
-    logger.setLevel("INFO")
+    logger.setLevel("DEBUG" if trace else "INFO")
     logging.getLogger("barnacle_trio").setLevel("INFO" if trace else "ERROR")
 
     try:
@@ -149,6 +150,7 @@ def run_seed(seed, profile, workload, *, trace):
     return {
         "profile": schedule.profile_name,
         "owners": len(schedule.witness.tenures),
+        "counts": schedule.workload.counts,
         "limits": sorted(schedule.limits),
         "report": schedule.problems and "\n".join([title, *schedule.problems, *log.lines]),
     }

@@ -21,6 +21,11 @@ class Workload:
     def __init__(self, profile, problems):
         self._profile = profile
         self._problems = problems
+        self.counts = {}
+
+    def node_options(self, _cluster, _host):
+        """Return further options for a node that is about to start."""
+        return {}
 
     @contextmanager
     def _owning(self, process, thing):

@@ -16,6 +16,7 @@ It needs a mock clock, such as ``autojump_clock``::
 
 `cluster.py` starts the processes, and injects their faults. `pauses.py` stops their tasks.
 `network.py` has the connections and their faults, and `discovery.py` the kinds of discovery.
+`database.py` has a store for stored keys, with faults of its own.
 """
 
 from tests.lab.simulation.cluster import Process, Simulation, open_simulation
