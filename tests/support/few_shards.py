@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from barnacle_trio._calls.shards import covering, keys, owner, placement, view
+from barnacle_trio._calls.stored import service  # noqa: F401 - it must not copy the patched count
 
 
 @contextmanager

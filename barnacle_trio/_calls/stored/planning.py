@@ -65,7 +65,7 @@ def call_later[**P](
     """
     if not is_number(seconds) or not math.isfinite(seconds):
         raise ConfigurationError(f"seconds must be a finite number, got {safe_repr(seconds)}")
-    due = _require_draft("call_later").database.now() + seconds
+    due = _require_draft("call_later").database.time_in(seconds)
     return _plan("call_later", due, function, args, kwargs)
 
 

@@ -8,6 +8,7 @@ early or on two workers does no harm.
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NoReturn
 
 import trio
@@ -23,7 +24,6 @@ from barnacle_trio._calls.remote.protocol import ARGS, PLANNED
 from barnacle_trio._calls.shards.keys import SHARD_COUNT, shard_of_encoded
 from barnacle_trio._calls.shards.protocol import Address
 from barnacle_trio.etf._terms import Encoded
-from .databases import statements
 from .databases.interface import Query, StoreError
 from .store import Postponement, Store
 
@@ -125,10 +125,10 @@ class Runner:
 
     async def _search(self, after: tuple[float, int], until: float) -> None:
         while shards := self._get_shards():
-            mask = "".join("1" if shard in shards else "0" for shard in range(SHARD_COUNT))
-            values = (self._name, *after, until, mask, PAGE_ROWS)
+            mask = bytes(shard in shards for shard in range(SHARD_COUNT))
+            values = (self._name, after, until, mask, PAGE_ROWS)
             rows = await self._store.chore_link.attempt(
-                lambda connection: connection.query(statements.DUE_CALLS, *values)  # noqa: B023
+                lambda connection: connection.search(*values)  # noqa: B023
             )
 
             started = []
@@ -170,11 +170,12 @@ class Runner:
 
     async def _call(self, address: Address, function: str) -> str | None:
         """Run a key's next call if it is one of ``function``. Return the function to try next."""
+        postpone = partial(self._postpone, address.key, function, self._store.database.now())
         if (definition := self._functions.get(function)) is None:
             error = (
                 f"{self._caller.host.name} does not serve this function: serve it, or drop the call"
             )
-            return await self._postpone(address.key, function, error)
+            return await postpone(error)
 
         request = {ARGS: [Encoded(address.key)], PLANNED: True}
         call = RawCall(self._caller, definition, _OPTIONS, request, address)
@@ -188,11 +189,11 @@ class Runner:
             text = str(error)
         else:
             return following.decode(errors="replace") if type(following) is bytes else None
-        return await self._postpone(address.key, function, text)
+        return await postpone(text)
 
-    async def _postpone(self, key: bytes, function: str, error: str) -> str | None:
+    async def _postpone(self, key: bytes, function: str, tried_at: float, error: str) -> str | None:
         database = self._store.database
-        query = Query(self._name, key, due_by=database.now())
+        query = Query(self._name, key, due_by=tried_at)  # A later timer is not what has failed.
         call = (await self._store.loads.ask(query)).due
         if call is None or call.function != function:  # Another owner has run it.
             return None if call is None else call.function

@@ -17,6 +17,7 @@ MAX_WATCHERS = 10_000  # of one `Stored` on one worker
 # Seconds between two states of a key, for each of its watchers. Sending one takes a fraction of
 # that, so a popular key that changes all the time leaves most of the worker to the others.
 PAUSE_PER_WATCHER = 0.0005
+MAX_UNPAUSED_WATCHERS = 10  # A test with a few may have a clock that stands still.
 RETRY_DELAY = 1.0
 SCAN_ROWS = 100  # With the largest states, a page has 25 MiB.
 
@@ -100,7 +101,7 @@ class Watchers:
                 watched.is_stale, watched.next_load = trio.Event(), trio.Event()
                 has_changed = await self._load(key, encoded, watched)
                 loaded.set()
-                if has_changed:
+                if has_changed and watched.watchers > MAX_UNPAUSED_WATCHERS:
                     await trio.sleep(PAUSE_PER_WATCHER * watched.watchers)
 
     async def _load(self, key: Any, encoded: bytes, watched: _Watched) -> bool:

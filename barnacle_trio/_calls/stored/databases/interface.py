@@ -164,6 +164,15 @@ class Connection(ABC):
         """
 
     @abstractmethod
+    async def search(
+        self, name: str, after: tuple[float, int], until: float, shards: bytes, limit: int
+    ) -> list[tuple[Any, ...]]:
+        """Return the ``due``, ``number``, ``key`` and ``function`` of planned calls, in that order.
+
+        ``after`` is a ``due`` and a ``number``. ``shards`` has a 1 or a 0 for each shard.
+        """
+
+    @abstractmethod
     async def look(
         self, overdue_at: float, watched: Sequence[Query]
     ) -> tuple[list[Backlog], list[int]]:
@@ -210,6 +219,9 @@ class Database(ABC):
     def now(self) -> float:
         """Return the time for planned calls, in seconds since 1970. Any thread may ask."""
         return time.time()
+
+    def time_in(self, seconds: float) -> float:
+        return self.now() + seconds
 
     def time_of(self, timestamp: float) -> float:
         """Convert a time of the system's clock to that of `now`."""

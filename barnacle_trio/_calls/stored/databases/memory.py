@@ -43,9 +43,13 @@ class MemoryDatabase(Database):
     def now(self) -> float:
         return self._clock.now()
 
+    def time_in(self, seconds: float) -> float:
+        # A jump of the clock by the same seconds must reach it, however the sums are rounded.
+        return self.now() + seconds - 1e-6
+
     def time_of(self, timestamp: float) -> float:
         # A mock clock does not move `datetime.now()`, from which programs compute their times.
-        return self.now() + timestamp - time.time()
+        return self.time_in(timestamp - time.time())
 
     async def connect(self, *, may_create: bool = False) -> Connection:
         await trio.lowlevel.checkpoint()

@@ -2,12 +2,23 @@
 
 Each provides ``barnacle_now()``, the time by which rows expire. It is the database's own, so that a
 worker with a wrong clock cannot delete receipts early.
+
+No statement may read a whole table or backlog, even if the planner's statistics are missing or out
+of date. So several are written in a way that only one index can serve. An expression such as
+``due + 0`` rules out the indexes of that column. A ``LIMIT (SELECT ...)`` hides its size from
+PostgreSQL, which could otherwise expect to need all matching rows, and sort them for each page.
 """
 
 # ruff: noqa: S608 - only constants and the names of parameters become SQL text
 
 MAX_COUNTED = 10_000  # Counting more would make a backlog slow down its own cure.
+MAX_MOVED = 10_000  # by one postponement. The others still wait, but each search passes over them.
 SWEEP_ROWS = 1000
+
+
+def _of_key(name: str, key: str) -> str:
+    # With `=`, PostgreSQL may follow another index in the same order, and filter all rows by key.
+    return f"FROM barnacle_planned o WHERE o.name = {name} AND o.key BETWEEN {key} AND {key}"
 
 
 def load(name: str, key: str, known: str, receipt_id: str, due_by: str) -> str:
@@ -16,11 +27,9 @@ def load(name: str, key: str, known: str, receipt_id: str, due_by: str) -> str:
     Of a key's first planned call and its first timer, the one that has waited longer is next. So
     neither kind can starve the other.
     """
-    calls = f"FROM barnacle_planned o WHERE o.name = {name} AND o.key = {key} AND NOT o.is_timer"
-    timers = (
-        f"FROM barnacle_planned o WHERE o.name = {name} AND o.key = {key} AND o.is_timer "
-        f"AND o.due <= {due_by}"
-    )
+    of_key = _of_key(name, key)
+    first_call = "AND NOT o.is_timer ORDER BY o.key, o.number LIMIT 1"
+    first_timer = "AND o.is_timer ORDER BY o.key, o.due, o.number LIMIT 1"
     return f"""
         SELECT
             s.version,
@@ -32,20 +41,17 @@ def load(name: str, key: str, known: str, receipt_id: str, due_by: str) -> str:
             ) END AS receipt,
             p.id, p.function, p.arguments, p.is_timer, p.failures,
             CASE WHEN p.id IS NOT NULL THEN
-                EXISTS (SELECT 1 {calls} AND o.number <> p.number)
-                OR EXISTS (SELECT 1 {timers} AND o.number <> p.number)
+                (SELECT o.due {of_key} AND o.number <> p.number {first_call}) IS NOT NULL
+                OR ((SELECT o.due {of_key} AND o.number <> p.number {first_timer}) <= {due_by})
+                    IS TRUE
             END AS has_more
         FROM (SELECT 1) AS one
         LEFT JOIN barnacle_states s ON s.name = {name} AND s.key = {key}
         LEFT JOIN barnacle_planned p ON p.number = CASE WHEN {due_by} IS NOT NULL THEN (
             SELECT heads.number FROM (
-                SELECT * FROM (
-                    SELECT o.number, o.due, o.planned_at {calls} ORDER BY o.number LIMIT 1
-                ) AS first_call
+                SELECT * FROM (SELECT o.number, o.due, o.planned_at {of_key} {first_call}) AS c
                 UNION ALL
-                SELECT * FROM (
-                    SELECT o.number, o.due, o.planned_at {timers} ORDER BY o.due, o.number LIMIT 1
-                ) AS first_timer
+                SELECT * FROM (SELECT o.number, o.due, o.planned_at {of_key} {first_timer}) AS t
             ) AS heads
             WHERE heads.due <= {due_by}
             ORDER BY
@@ -56,15 +62,19 @@ def load(name: str, key: str, known: str, receipt_id: str, due_by: str) -> str:
     """
 
 
-# Takes the time before which a call is overdue, and returns a `Backlog` for each name. It jumps
-# from name to name in an index, so future timers cost nothing.
-BACKLOGS = f"""
+# It jumps from name to name in an index, so future timers cost nothing. The last name is NULL.
+_WITH_NAMES = """
     WITH RECURSIVE names (name) AS (
         SELECT min(name) FROM barnacle_planned
         UNION ALL
         SELECT (SELECT min(p.name) FROM barnacle_planned p WHERE p.name > names.name)
         FROM names WHERE names.name IS NOT NULL
     )
+"""
+
+# Takes the time before which a call is overdue, and returns a `Backlog` for each name.
+BACKLOGS = f"""
+    {_WITH_NAMES}
     SELECT
         name,
         (SELECT p.due FROM barnacle_planned p WHERE p.name = names.name ORDER BY p.due LIMIT 1),
@@ -79,18 +89,11 @@ BACKLOGS = f"""
     FROM names WHERE name IS NOT NULL
 """
 
-# Takes a name, the `due` and `number` after which to continue, the last `due`, a "1" or "0" for
-# each shard, and the size of the page.
-DUE_CALLS = """
-    SELECT due, number, key, function FROM barnacle_planned
-    WHERE name = ?1 AND (due, number) > (?2, ?3) AND due <= ?4 AND substr(?5, shard + 1, 1) = '1'
-    ORDER BY due, number LIMIT ?6
-"""
-
 # Takes the time. A call that waits behind a postponed one is not due.
-ANY_DUE_CALL = """
-    SELECT 1 FROM barnacle_planned p
-    WHERE p.due <= ?1 AND (p.is_timer OR NOT EXISTS (
+ANY_DUE_CALL = f"""
+    {_WITH_NAMES}
+    SELECT 1 FROM names CROSS JOIN barnacle_planned p
+    WHERE p.name = names.name AND p.due <= ?1 AND (p.is_timer OR NOT EXISTS (
         SELECT 1 FROM barnacle_planned o
         WHERE o.name = p.name AND o.key = p.key AND NOT o.is_timer AND o.number < p.number
             AND o.due > ?1
@@ -101,7 +104,7 @@ ANY_DUE_CALL = """
 # Takes a name, the key after which to continue, and the size of the page.
 STATES = """
     SELECT key, state FROM barnacle_states
-    WHERE name = ?1 AND key > ?2 AND state IS NOT NULL ORDER BY key LIMIT ?3
+    WHERE name = ?1 AND key > ?2 AND state IS NOT NULL ORDER BY key LIMIT (SELECT ?3)
 """
 
 
@@ -110,19 +113,29 @@ def postpone(count: int) -> list[str]:
 
     The first postpones the calls. The second moves the calls that wait behind them too, so that no
     search finds those meanwhile. Neither changes what a key will do, so they need no new version.
+    The second only mentions the error because SQLite refuses a last parameter that is not used.
     """
-    rows = (range(start, start + 5) for start in range(1, 5 * count, 5))
-    values = ", ".join("(" + ", ".join(f"?{number}" for number in row) + ")" for row in rows)
+    rows = [[f"?{5 * row + column}" for column in range(1, 6)] for row in range(count)]
+    values = ", ".join(f"({', '.join(row)})" for row in rows)
+    waiting = " UNION ALL ".join(
+        f"""
+        SELECT number, {until} AS until FROM (
+            SELECT o.number {_of_key(name, key)} AND NOT o.is_timer AND o.due + 0 < {until}
+                AND (SELECT NOT is_timer FROM barnacle_planned WHERE id = {call_id})
+                AND {error} IS NOT NULL
+            ORDER BY o.key, o.number LIMIT (SELECT {MAX_MOVED // count})
+        ) AS calls
+        """
+        for name, key, call_id, until, error in rows
+    )
     return [
         f"""
         UPDATE barnacle_planned SET due = v.column4, failures = failures + 1, error = v.column5
         FROM (VALUES {values}) AS v WHERE id = v.column3
         """,
         f"""
-        UPDATE barnacle_planned SET due = v.column4
-        FROM (VALUES {values}) AS v
-        WHERE name = v.column1 AND key = v.column2 AND NOT is_timer AND due < v.column4
-            AND EXISTS (SELECT 1 FROM barnacle_planned o WHERE o.id = v.column3 AND NOT o.is_timer)
+        UPDATE barnacle_planned SET due = waiting.until FROM ({waiting}) AS waiting
+        WHERE barnacle_planned.number = waiting.number AND due + 0 < waiting.until
         """,
     ]
 
@@ -130,7 +143,7 @@ def postpone(count: int) -> list[str]:
 def _sweep(table: str, columns: str) -> str:
     # The condition is repeated for a row that a save renews while this statement waits for it.
     return f"""
-        DELETE FROM {table} WHERE expires < barnacle_now() AND ({columns}) IN (
+        DELETE FROM {table} WHERE expires + 0 < barnacle_now() AND ({columns}) IN (
             SELECT {columns} FROM {table} WHERE expires < barnacle_now()
             ORDER BY expires LIMIT {SWEEP_ROWS}
         )
