@@ -38,6 +38,11 @@ STATEMENT_TIMEOUT = 10.0  # seconds
 _SQLSTATE_ROLLBACK = b"40"  # The class of deadlocks and serialization failures.
 _CREATION_LOCK = 0x6261726E61636C65  # "barnacle"
 
+_SEARCH = """
+    SELECT due, number, key, function FROM barnacle_planned
+    WHERE name = ?1 AND (due, number) > (?2, ?3) AND due <= ?4 AND get_byte(?5, shard) <> 0
+    ORDER BY due, number LIMIT (SELECT ?6)
+"""
 
 # The types of the fields of a `Query`, of those of a `Change` that are single values, and of a
 # `Plan`.
@@ -140,6 +145,11 @@ class _Connection(Connection):
         )
         saved = {version for (version,) in rows}
         return [change.new in saved for change in changes]
+
+    async def search(
+        self, name: str, after: tuple[float, int], until: float, shards: bytes, limit: int
+    ) -> list[tuple[Any, ...]]:
+        return await self.query(_SEARCH, name, *after, until, shards, limit)
 
     async def look(
         self, overdue_at: float, watched: Sequence[Query]

@@ -51,6 +51,15 @@ _PLAN = """
         (id, name, key, shard, is_timer, due, planned_at, function, arguments)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
+# SQLite cannot seek to `(due, number) > (?2, ?3)`, because `number` is its rowid.
+_DUE = """
+    SELECT due, number, key, function FROM barnacle_planned
+    WHERE name = ?1 AND substr(?5, shard + 1, 1) <> x'00'
+"""
+_SEARCH = f"""
+    {_DUE} AND due = ?2 AND number > ?3 UNION ALL {_DUE} AND due > ?2 AND due <= ?4
+    ORDER BY due, number LIMIT ?6
+"""
 
 
 class SqliteDatabase(Database):
@@ -134,6 +143,11 @@ class SqliteConnection(Connection):
 
     async def save(self, changes: Sequence[Change]) -> list[bool]:
         return await self._run(self._save, changes)
+
+    async def search(
+        self, name: str, after: tuple[float, int], until: float, shards: bytes, limit: int
+    ) -> list[tuple[Any, ...]]:
+        return await self.query(_SEARCH, name, *after, until, shards, limit)
 
     async def look(
         self, overdue_at: float, watched: Sequence[Query]
