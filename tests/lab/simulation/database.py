@@ -2,15 +2,11 @@
 
 import logging
 import random
+from functools import partial
 
 import trio
 
-from barnacle_trio._calls.stored.databases.interface import (
-    Collision,
-    Connection,
-    Database,
-    StoreError,
-)
+from barnacle_trio._calls.stored.databases.interface import Collision, Database, StoreError
 from barnacle_trio._calls.stored.databases.memory import MemoryDatabase
 
 logger = logging.getLogger("lab")
@@ -112,35 +108,19 @@ class FaultyDatabase(Database):
         await trio.sleep(back)
         while self.fault == "silence":
             await self._fault_ended.wait()
-        if fault == "lost replies" and method != "query":  # Some attempts to connect must succeed.
+        if fault == "lost replies":
             raise StoreError("the connection broke while the reply was on its way")
         return result
 
 
-class _FaultyConnection(Connection):
+class _FaultyConnection:
+    """Sends each async method of `Connection` to the server."""
+
     def __init__(self, database):
-        self._execute = database.execute
+        self._database = database
 
-    async def query(self, statement, *values):
-        return await self._execute("query", statement, *values)
-
-    async def has_store(self):
-        return await self._execute("has_store")
-
-    async def create(self, store_id):
-        await self._execute("create", store_id)
-
-    async def check(self):
-        await self._execute("check")
-
-    async def load(self, queries):
-        return await self._execute("load", queries)
-
-    async def save(self, changes):
-        return await self._execute("save", changes)
-
-    async def look(self, overdue_at, watched):
-        return await self._execute("look", overdue_at, watched)
+    def __getattr__(self, method):
+        return partial(self._database.execute, method)
 
     def close(self):
         pass
