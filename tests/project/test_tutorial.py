@@ -140,6 +140,21 @@ async def test_readme_call_from_python(readme):
         await readme.check_output(readme.python("checkout.py"), "checkout.py")
 
 
+@pytest.mark.slow
+async def test_readme_balance_outlives_its_worker(readme):
+    async with readme.start("barnacle store create sqlite:bank.db") as creation:
+        assert (await creation.end(None)).code == 0
+
+    serve = "barnacle serve bank --store sqlite:bank.db --cookie my_cookie"
+    for balance in (500, 1000):
+        async with readme.start(serve) as worker:
+            await worker.line(" serves ")
+            async with readme.start("python bank.py") as client:
+                result = await client.end(None)
+            assert (result.code, result.out) == (0, f"{balance}\n"), result.err
+            await worker.kill()
+
+
 async def test_readme_call_from_elixir(readme):
     env = elixir_environment(extra=False)
     (session,) = (block.text for block in blocks("elixir") if block.page == "README.md")
