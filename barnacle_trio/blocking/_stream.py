@@ -21,7 +21,9 @@ def open_stream(
     with loop.run_as_caller(Call, loop.get_caller(), "stream", function, args, kwargs) as call:
         has_worker = partial(call.caller.has_worker, function)
         items = _Items(loop, call)
-        with iterate_blocking(items, _open_terms(call), has_worker, max_unread=MAX_UNREAD_ITEMS):
+        # A slow watcher must get the latest state, and not those that were read ahead for it.
+        max_unread = 0 if call.definition.is_watch else MAX_UNREAD_ITEMS
+        with iterate_blocking(items, _open_terms(call), has_worker, max_unread=max_unread):
             yield items
 
 

@@ -8,7 +8,7 @@ event recorder also work on asyncio.
 # client. `_fakes.py` has the fake strategies and transports, and the checks for custom ones.
 
 from barnacle_trio._base import exports as _exports
-from ._client import open_client
+from ._client import MemoryClient, open_client
 from ._fakes import HANG, FakePeer, FakeTransport, ScriptedStrategy, check_strategy, check_transport
 from ._memory import EventRecorder, MemoryNetwork, open_memory_nodes
 
@@ -17,6 +17,7 @@ __all__ = [
     "EventRecorder",
     "FakePeer",
     "FakeTransport",
+    "MemoryClient",
     "MemoryNetwork",
     "ScriptedStrategy",
     "check_strategy",

@@ -4,7 +4,7 @@ defmodule BarnacleTrio.MixProject do
   def project do
     [
       app: :barnacle_trio,
-      version: "3.0.0",
+      version: "4.0.0",
       description:
         "Calls the functions, jobs and streams of Python nodes that run barnacle-trio.",
       elixir: "~> 1.14",

@@ -23,6 +23,7 @@ pub type Failure(exception) {
   /// The function raised another exception, or its arguments were invalid.
   PythonError(class: String, message: String, traceback: String)
   /// The worker was lost, and no retries remain. The function may have run.
+  /// For a stored key, another owner or an unavailable store is such a loss too.
   WorkerLost(reason: String)
   /// The timeout expired, and the call was cancelled. The function may have run.
   /// If no node serves the name, the log lists the names that are served.
@@ -57,7 +58,18 @@ pub opaque type Call(input) {
 
 /// The arguments of a function that is decorated with `@remote`.
 pub opaque type Arguments {
-  Arguments(reversed: List(Term), keywords: List(#(String, Term)))
+  Arguments(
+    reversed: List(Term),
+    keywords: List(#(String, Term)),
+    identity: Identity,
+  )
+}
+
+/// How the worker of a stored key recognizes a call that it has already saved.
+type Identity {
+  Anonymous
+  NewCallId
+  IdempotencyKey(String)
 }
 
 /// Whether `fold` reads another item.
@@ -107,7 +119,7 @@ type Batch(item) {
 ///
 /// The function runs at most once, unless you allow `retries`.
 pub fn function(name: String) -> Call(Arguments) {
-  new("remote:" <> name, Arguments([], []), encode_arguments)
+  new("remote:" <> name, Arguments([], [], Anonymous), encode_arguments)
 }
 
 /// Describes a job for `node.serve_jobs`. Pass it to `run`.
@@ -140,8 +152,21 @@ pub fn keyword(call: Call(Arguments), name: String, value: a) -> Call(Arguments)
 
 /// Repeats the call up to `count` times if its worker is lost. A call is never
 /// repeated after an exception, or after the first item of a stream.
+///
+/// A stored key is changed at most once, however many attempts the call takes.
 pub fn retries(call: Call(Arguments), count: Int) -> Call(Arguments) {
-  Call(..call, retries: count)
+  let identity = case call.input.identity {
+    Anonymous if count > 0 -> NewCallId
+    other -> other
+  }
+  Call(..call, input: Arguments(..call.input, identity:), retries: count)
+}
+
+/// Identifies a call for a stored key by a non-empty string, such as the ID of a
+/// request. For 7 days, a repeat gets the first result or listed exception, and
+/// does not run.
+pub fn idempotency_key(call: Call(Arguments), key: String) -> Call(Arguments) {
+  Call(..call, input: Arguments(..call.input, identity: IdempotencyKey(key)))
 }
 
 /// Uses only the worker on the named node, instead of any connected node.

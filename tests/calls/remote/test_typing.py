@@ -15,6 +15,7 @@ PROGRAMS = [
     Path(__file__).with_name("typed_program.py"),
     ROOT / "tests/calls/shards/typed_routing.py",
     ROOT / "tests/calls/shards/typed_shards.py",
+    ROOT / "tests/calls/stored/typed_stored.py",
     ROOT / "tests/project/variance.py",
 ]
 OPTIONS = {
