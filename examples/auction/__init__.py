@@ -1,0 +1,1 @@
+"""An auction on stored keys. README.md says how to run it."""
