@@ -12,13 +12,14 @@
 #                             `_lifespan.py` runs `_worker.py`, `_worker_log.py` prints its log, and
 #                             `_shutdown.py` limits the time to exit
 # cordon, uncordon            `_cordon.py`
+# store                       `_store.py`, whose keys and calls `_store_text.py` reads and formats
 # demo                        `_demo.py`, whose processes run `_demo_node.py`
 # all commands                `_options.py`, `_console.py` (output and exit codes), `_completion.py`
 
 import logging
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from difflib import get_close_matches
 from functools import partial
 from importlib.metadata import version
@@ -28,7 +29,7 @@ from shutil import get_terminal_size
 from typing import Annotated, cast, get_args
 
 import trio
-from cyclopts import App, Parameter, UnknownCommandError
+from cyclopts import App, CycloptsError, Parameter, UnknownCommandError, UnusedCliTokensError
 
 from barnacle_trio import ConfigurationError
 from barnacle_trio._base.platform.processes import raise_open_file_limit
@@ -45,6 +46,7 @@ from ._options import Flag
 from ._run import discover, epmd, list_names, run
 from ._serve import SERVE_HELP, serve
 from ._status import page, status, watch
+from ._store import store_app
 
 MIN_TERMINAL_WIDTH = 20  # columns; with fewer, laying out the help text may loop forever
 
@@ -124,8 +126,8 @@ app = App(
 )
 
 
-def _command_names() -> list[str]:
-    return [name for name in app if not name.startswith("-")]
+def _command_names(parent: App = app) -> list[str]:
+    return [name for name in parent if not name.startswith("-")]
 
 
 _HelpWord = Annotated[str | None, Parameter(completer=lambda _: [*_command_names(), *KINDS])]
@@ -152,11 +154,10 @@ def explain(word: _HelpWord = None, /) -> None:
     if kind is not None:
         print(f"{kind.form}\n  {kind.meaning}")
     elif not is_command:
-        raise _unknown_name_error(word, "command or strategy", KINDS)
+        raise _unknown_name_error(word, "command or strategy", [*_command_names(), *KINDS])
 
 
-def _unknown_name_error(word: str, what: str, extra: Iterable[str] = ()) -> ConfigurationError:
-    known = [*_command_names(), *extra]
+def _unknown_name_error(word: str, what: str, known: Sequence[str]) -> ConfigurationError:
     similar = get_close_matches(word.partition(":")[0], known, n=1)
     hint = f"did you mean {similar[0]}?" if similar else f"choose from {', '.join(known)}"
     return ConfigurationError(f"unknown {what} {redact(word)}: {hint}")
@@ -199,9 +200,15 @@ async def demo(*, plain: Flag = False) -> None:
     await run_demo(plain=plain)
 
 
+@store_app.default
+def _explain_store() -> None:
+    app.help_print(["store"])
+
+
 app.command(run, help_epilogue=_RUN_HELP)
 app.command(serve, help_epilogue=SERVE_HELP)
 app.command(call, help_epilogue=CALL_HELP)
+app.command(store_app)
 app.command(cordon, help_epilogue=CORDON_HELP)
 app.command(uncordon)
 app.command(ping)
@@ -227,9 +234,11 @@ def run_command_line(arguments: Sequence[str]) -> int:
         code = _run_command(arguments)
         sys.stdout.flush()
     except UnknownCommandError as error:
-        # The message from cyclopts lists only some of the commands.
-        word = error.unused_tokens[0] if error.unused_tokens else ""
-        return _report_failure(_unknown_name_error(word, "command"))
+        return _report_unknown_command(error, app)
+    except UnusedCliTokensError as error:
+        if list(error.command_chain or ()) == ["store"]:
+            return _report_unknown_command(error, store_app)
+        return _report_failure(error)
     except (Exception, KeyboardInterrupt, SystemExit, BaseExceptionGroup) as error:
         return _report_failure(error)
     return code
@@ -245,6 +254,12 @@ def _run_command(arguments: Sequence[str]) -> int:
         return trio.run(partial(run_until_signal, run_command, **events))
     run_command()
     return OK
+
+
+def _report_unknown_command(error: CycloptsError, parent: App) -> int:
+    """The message from cyclopts lists only some of the commands, or none."""
+    word = error.unused_tokens[0] if error.unused_tokens else ""
+    return _report_failure(_unknown_name_error(word, "command", _command_names(parent)))
 
 
 def _report_failure(error: BaseException) -> int:

@@ -37,6 +37,7 @@ Examples:
 ```
 barnacle serve shop
 barnacle serve shop.orders shop.mail:send --max-concurrent send=20 --loop asyncio
+barnacle serve bank --store sqlite:keys.db
 barnacle serve --lifespan shop.worker:lifespan --loop asyncio
 barnacle serve models --name models@10.0.0.7 --strategy dns:my-app.internal --page 0.0.0.0:4370
 ```
@@ -54,6 +55,7 @@ def serve(
     lifespan: Annotated[str | None, Parameter(show_default=False)] = None,
     node: NodeFlags = NodeFlags(),
     strategy: StrategyOption = (),
+    store: Annotated[str | None, Parameter(show_default=False)] = None,
     loop: Literal["trio", "asyncio"] = "trio",
     max_concurrent: RepeatedOption = (),
     grace: float = 10.0,
@@ -71,7 +73,9 @@ def serve(
         before the node opens and left after the drain, and may yield a list of functions to serve.
       strategy: how to discover nodes; see "barnacle help run". Can be repeated. Defaults to
         BARNACLE_STRATEGY, or else to local-epmd. A worker that other hosts can reach needs an
-        explicit strategy for locks, singletons and shards.
+        explicit strategy for locks, singletons and shards, but not for stored keys.
+      store: the database for stored keys, sqlite:PATH or postgresql://USER@HOST/DATABASE; see
+        "barnacle store". Defaults to BARNACLE_STORE, which is the better place for a password.
       loop: the event loop that async functions are written for.
       max_concurrent: FUNCTION=N, how many calls of a function run at a time. Can be repeated.
       grace: seconds that running calls have to finish after SIGTERM or Ctrl-C.
@@ -92,6 +96,7 @@ def serve(
     settings = WorkerSettings(
         flags=node,
         strategy_words=strategy,
+        store=store,
         limits=dict(map(parse_limit, max_concurrent)),
         grace=grace,
         allow_minority=allow_minority,

@@ -11,10 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from barnacle_trio import ConfigurationError, Node, Strategy, epmd, local_epmd
+from barnacle_trio._base.environment import read_variable
 from barnacle_trio._base.formatting import shorten
 from barnacle_trio._base.net.sockets import is_literal, is_loopback
 from barnacle_trio._beam.connections.tls_options import expand_home
 from barnacle_trio._calls.remote.function import with_max_concurrent
+from barnacle_trio._calls.stored import STORE_VARIABLE
+from barnacle_trio._calls.stored.databases.urls import parse_store
 from barnacle_trio.strategies._spec import KINDS, parse_words, strategy_words
 from ._modules import Function
 from ._options import CookieOptions, NodeFlags, TlsFiles, choose_fixed_port, parse_listen
@@ -26,6 +29,7 @@ class WorkerSettings:
 
     flags: NodeFlags
     strategy_words: Sequence[str]
+    store: str | None
     limits: Mapping[str, int]
     grace: float
     allow_minority: bool
@@ -39,11 +43,24 @@ class WorkerSettings:
         words = self.strategy_words
         if words and not any(word.lower().startswith("gossip") for word in words):
             parse_words(words)
+        if self.store is not None:
+            parse_store(self.store)
 
     async def open_node(self, default_name: str) -> AbstractAsyncContextManager[Node]:
         cookie, tls = self._anchor_all(self.flags.cookie), self._anchor_all(self.flags.tls)
         flags = replace(self.flags, cookie=cookie, tls=tls)
-        return await flags.open(default_name, allow_cordon=True, allow_minority=self.allow_minority)
+        return await flags.open(
+            default_name, allow_cordon=True, allow_minority=self.allow_minority, store=self._url()
+        )
+
+    def store_label(self) -> str | None:
+        """Describe the store, if there is one. This also imports the driver of its database."""
+        url = self._url() or read_variable(STORE_VARIABLE)
+        return None if url is None else parse_store(url).label
+
+    def _url(self) -> str | None:
+        kind, _, path = (self.store or "").strip().partition(":")
+        return f"sqlite:{self._anchor(Path(path))}" if kind == "sqlite" else self.store
 
     @property
     def has_strategy(self) -> bool:

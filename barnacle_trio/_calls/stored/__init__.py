@@ -15,6 +15,7 @@ one node          `service.py` starts all this, with `shared.py`; `store.py` has
                   each a `link.py`, whose statements wait in a `lane.py`; `cache.py` saves loads,
                   `upkeep.py` looks for work and cleans up, and `figures.py` counts
 the database      `databases/` has the tables, and the statements for each kind of database
+the command       `copying.py` moves a store, and `maintenance.py` has the rest of `barnacle store`
 ================  ================================================================================
 """
 

@@ -2,5 +2,5 @@
 
 `interface.py` says what a database must do, and `urls.py` chooses one: `sqlite.py`, which
 `memory.py` also uses, or `postgres.py` with its `postgres_functions.py`. `schema.py` has the
-tables, and `statements.py` the SQL that both understand.
+tables, and `statements.py` the SQL that both understand. `copy_statements.py` has that for a copy.
 """
