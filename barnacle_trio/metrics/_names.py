@@ -17,6 +17,9 @@ NAMES_BY_KIND = {
         "barnacle_rounds_total",
         "barnacle_shards_crashes_total",
         "barnacle_shards_failed_exits_total",
+        "barnacle_store_statement_time_seconds_total",
+        "barnacle_store_statements_total",
+        "barnacle_stored_conflicts_total",
         "barnacle_task_crashes_total",
     ),
     "gauge": (
@@ -50,6 +53,9 @@ NAMES_BY_KIND = {
         "barnacle_slowest_answer_seconds",
         "barnacle_start_timestamp_seconds",
         "barnacle_stopped",
+        "barnacle_store_outage_seconds",
+        "barnacle_stored_planned_calls",
+        "barnacle_stored_refused",
     ),
     "histogram": (
         "barnacle_function_run_time_seconds",

@@ -14,6 +14,7 @@ from barnacle_trio._base.phase import Phase
 from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice, is_in_asyncio_loop
 from barnacle_trio._base.workarounds.thread_advice import add_no_loop_advice
 from barnacle_trio._core.strategy import run_with_limiter
+from barnacle_trio._status.model import StoreInfo
 
 logger = logging.getLogger("barnacle_trio.page")
 
@@ -24,9 +25,19 @@ type ReadyCheck = Callable[[], bool | Awaitable[bool]]
 
 
 class Probes:
-    """Decides whether a node is ready and alive. ``ready`` is the program's own check, if any."""
+    """Decides whether a node is ready and alive. ``ready`` is the program's own check, if any.
 
-    def __init__(self, phase: Phase, ready: ReadyCheck | None) -> None:
+    A worker that refuses its stored keys is not ready, or a rolling deployment with a wrong store
+    would go on to replace the workers that have the right one. An outage of the store does not
+    count, because it hits all workers alike.
+    """
+
+    def __init__(
+        self,
+        phase: Phase,
+        ready: ReadyCheck | None,
+        get_store: Callable[[], StoreInfo | None] = lambda: None,
+    ) -> None:
         if ready is not None and not callable(ready):
             raise ConfigurationError(
                 "ready must be a function without parameters that returns True or False, "
@@ -34,6 +45,7 @@ class Probes:
             )
         self._phase = phase
         self._ready = ready
+        self._get_store = get_store
         self._lock = trio.Lock()
         self._thread_limiter = trio.CapacityLimiter(1)  # A check that hangs keeps its thread.
         self._finished_checks = 0
@@ -59,6 +71,8 @@ class Probes:
             return self._last_result and self._is_in_service()
 
     def _is_in_service(self) -> bool:
+        if (store := self._get_store()) and any(info.refusal for info in store.stored):
+            return False
         phase = self._phase
         return not (phase.is_out_of_service or phase.is_draining or phase.is_closed)
 

@@ -27,6 +27,7 @@ from barnacle_trio._node.node import runtime_of
 from barnacle_trio._status.model import Condition
 from barnacle_trio.testing import MemoryNetwork, ScriptedStrategy, open_client
 from tests.calls.remote.shop import nap
+from tests.calls.stored.bank import credit
 from tests.support.barnacles import settle
 from tests.support.cluster_lab import open_all
 from tests.support.platforms import needs_posix
@@ -324,7 +325,7 @@ async def test_dashboard_and_alert_queries_are_valid(autojump_clock):
         trio.open_nursery() as nursery,
     ):
         await barnacle.refresh()
-        await nursery.start(node.serve, nap)
+        await nursery.start(node.serve, nap, credit)
         await nursery.start(node.run_sharded, Shards("feeds", str), print, [])
         await node.run(nap, 0)
         series = parse_series(metrics.prometheus_text(node))
@@ -365,7 +366,7 @@ def test_dashboard_panels_do_not_overlap():
 
 
 def test_alerts_have_annotations():
-    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 21
+    assert len({rule["alert"] for rule in RULES}) == len(RULES) == 25
     for rule in RULES:
         assert rule["annotations"].keys() == {"summary", "description"}
 

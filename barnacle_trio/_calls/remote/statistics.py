@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -59,11 +59,12 @@ MIN_CANCELLED_IN_BATCHES = 10
 class FunctionStatistics:
     """What one node knows about the load of the functions that it serves or calls."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, describe_store_outage: Callable[[], str | None]) -> None:
         self.counters = Counters()
         self.served: dict[str, ServedFunction] = {}
         self.submitters: dict[Submitter, str] = {}  # With the name of the function.
         self._host = host
+        self._describe_store_outage = describe_store_outage
         self._definitions: dict[str, Definition] = {}  # Of those that are served.
 
     @contextmanager
@@ -78,6 +79,7 @@ class FunctionStatistics:
         running = self._host.executors.running
         self.served[name] = ServedFunction(declared, batch, self.counters[name], running)
         self.served[name].is_stream = definition.signature.is_stream
+        self.served[name].is_watch = definition.is_watch
         self._definitions[name] = definition
         try:
             yield self.served[name]
@@ -111,6 +113,7 @@ class FunctionStatistics:
         for call in self._host.executors.running:
             calls[call.name].append(call)
 
+        outage = self._describe_store_outage()
         activity = []
         queues = list(self._own_queues(now))
         for served in self.served.values():
@@ -120,6 +123,8 @@ class FunctionStatistics:
             row = served.activity(served.worker, calls[served.worker.name], now)
             held = served.worker.held_jobs(now)
             row = row._replace(key_waits=self._key_waits(row.name, served.worker, held.length, now))
+            if outage is not None and self._definitions[row.name].is_transaction:
+                row = row._replace(problems=[*row.problems, ("store", outage)])
             is_active = row.used_slots or row.run_times or row.cancelled or row.stuck_calls
             has_news = row.problems or row.consecutive_errors or row.key_waits
             if is_active or has_news or row.has_succeeded(SUCCESS_LIFETIME):
@@ -203,6 +208,7 @@ class ServedFunction:
     ) -> None:
         self.declared = declared
         self.is_stream = False
+        self.is_watch = False  # Such a stream never ends by itself, so a cancellation is a success.
         self.worker: JobWorker | None = None
         self._batch = batch
         self._next_batch_check = -math.inf
@@ -229,6 +235,9 @@ class ServedFunction:
         self.worker = worker
 
     def job_cancelled(self, call: RunningCall | None, *, is_timeout: bool) -> None:
+        if self.is_watch and call is not None:
+            return
+
         now = trio.current_time()
         self._cancelled.add(now, 1)
         has_timeouts = self._timeouts.recent(now) > 0
@@ -254,6 +263,8 @@ class ServedFunction:
         self._deliveries[call] = (trio.current_time(), self._failures)
 
     def job_ended(self, call: RunningCall, now: float, *, is_cancelled: bool, is_ok: bool) -> None:
+        if self.is_watch and is_cancelled:
+            is_cancelled, is_ok = False, True
         result: RunResult = "cancelled" if is_cancelled else "ok" if is_ok else "error"
         self._counters.record_run(now, now - call.started_at, result)
         self._ended_at = now

@@ -189,7 +189,7 @@ def _logged_problems(activity: Mapping[str, Activity]) -> dict[str, str]:
         kind: f"on {node}, {text}"
         for node in sorted(activity, reverse=True)
         for kind, text in activity[node].problems
-        if kind in ("deadlock", "batch")
+        if kind in ("deadlock", "batch", "store")
     }
 
 

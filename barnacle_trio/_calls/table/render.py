@@ -25,6 +25,7 @@ _TITLES = ("WORKERS", "SLOTS", "WAITING", "CALLS/S", "MEDIAN", "P95", "ERRORS", 
 _HEADLINES = {
     **UNSERVED_HEADLINES,
     "silent": "no worker of {} responds",
+    "store": "the store of {} is unavailable",
     "deadlock": "calls of {} may be deadlocked",
     "batch": "calls of {} time out during their batch",
     "queue": "calls of {} are waiting too long",
@@ -165,6 +166,8 @@ def _extend_headline(snapshot: dict[str, Any], functions: list[dict[str, Any]]) 
         for row in functions
         for problem in row["problems"]
         if problem["kind"] in _HEADLINES
+        # The status has the outage of this node's store, once for all functions.
+        and not (problem["kind"] == "store" and snapshot["has_store_outage"])
     ]
     if not problems:
         return headline

@@ -26,6 +26,7 @@ from barnacle_trio._status.model import ANSWER_KINDS, SINGLETON_STATES, Barnacle
 from .function_metrics import function_histograms, function_metrics, unserved_metrics
 from .ownership import shard_metrics
 from .status import StatusCollector
+from .store import store_metrics
 
 logger = logging.getLogger("barnacle_trio.node")
 
@@ -108,6 +109,7 @@ class NodeMetrics:
             *self._job_metrics(),
             *self._singleton_metrics(),
             *self._ownership_metrics(),
+            *store_metrics(self._view.get_stored(), trio.current_time()),
             *self._task_metrics(),
             *function_metrics(self._functions, final=final),
             *unserved_metrics(self._view.unserved_functions()),

@@ -46,17 +46,20 @@ from barnacle_trio._status.model import (
     SingletonsInfo,
     StatusFinding,
     StopInfo,
+    StoreInfo,
     UnservedFunction,
     utc,
 )
 from barnacle_trio._status.ownership import add_ownership, describe_cordons
 from barnacle_trio._status.tracker import Overview
 from .ownership import shards_info, stop_info
+from .store import store_info
 from .watchdog import LoopMonitor
 from .workers import KnownWorkers
 
 if TYPE_CHECKING:
     from barnacle_trio._calls.shards.snapshot import ShardsSnapshot
+    from barnacle_trio._calls.stored.service import StoredService
 
 # The limit on peers in a status sent to other programs. Many more would stall the event loop.
 MAX_STATUS_PEERS = 1000
@@ -94,6 +97,7 @@ class StatusCollector:
         get_quorum: Callable[[], Driver],
         describe_delay: Callable[[], str | None],
         get_shards: Callable[[], Iterable[ShardsSnapshot]],
+        get_stored: Callable[[], StoredService | None],
     ) -> None:
         self._identity = manager.identity
         self._hidden = manager.settings.hidden
@@ -110,6 +114,7 @@ class StatusCollector:
         self._get_quorum = get_quorum
         self._describe_delay = describe_delay  # of a node that waits for code under its locks
         self._get_shards = get_shards
+        self.get_stored = get_stored
         self.phase = manager.phase
         self.program_crashes = program_crashes()
         self.workers = KnownWorkers(manager, groups)
@@ -245,6 +250,9 @@ class StatusCollector:
         snapshots = self._get_shards()
         return tuple(shards_info(snapshot, now, is_cordoned=is_cordoned) for snapshot in snapshots)
 
+    def store(self, now: float) -> StoreInfo | None:
+        return store_info(self.get_stored(), now)
+
     def unserved_functions(self) -> tuple[UnservedFunction, ...]:
         functions = [
             UnservedFunction(lost.name, "lost", describe_lost(lost)) for lost in self.workers.lost()
@@ -308,11 +316,12 @@ class StatusCollector:
             is_paused=overview.is_paused,
         )
         stop = self.stop(now)
+        store = self.store(now)
         shards = self.shards(now)
         unserved = () if left else self.unserved_functions()
         if not left:
             cordons = describe_cordons(len(cordoned_peers), is_cordoned=self.phase.is_cordoned)
-            summary = add_ownership(summary, stop, shards, unserved, cordons)
+            summary = add_ownership(summary, stop, store, shards, unserved, cordons)
 
         # These concern the node itself. They leave the level, and so exit codes, unchanged.
         warnings = (StatusFinding(None, None, text) for text in self._warnings(now))
@@ -355,6 +364,7 @@ class StatusCollector:
             shards=shards,
             crashing_tasks=tuple(crashing_tasks[:MAX_REPORTED_TASKS]),
             unserved_functions=unserved,
+            store=store,
         )
 
     def encoded(self, max_bytes: int) -> bytes:
@@ -367,7 +377,8 @@ class StatusCollector:
             # These must not crowd out peers or events. The headline keeps their problems.
             singletons = status.get("singletons", {}).get("listed")
             lists = (status[key] for key in ("crashing_tasks", "shards", "unserved_functions"))
-            for items in (singletons, *lists):
+            stored = (status["store"] or {}).get("stored")
+            for items in (singletons, stored, *lists):
                 while len(data) > max_bytes and items:
                     del items[len(items) // 2 :]
                     data = json.dumps(status).encode()

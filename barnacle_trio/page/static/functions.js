@@ -14,7 +14,7 @@ const PROBLEM_COLUMNS = {
 const PROBLEM_LABELS = {
   deadlock: "deadlock", batch: "slow batches", queue: "long wait", stuck: "stuck call", errors: "failing calls",
   timeouts: "timeouts", signatures: "signatures differ", lost: "no worker", silent: "no response",
-  out_of_service: "out of service",
+  out_of_service: "out of service", store: "store unavailable",
 };
 
 $("function-columns").append(...COLUMNS.map((title) => html("th", "num", title)));

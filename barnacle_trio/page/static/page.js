@@ -204,7 +204,7 @@ function drawHeader(stale) {
   $("live").title = formatUtc(snapshot.now);
 }
 
-// -- The sidebar: tasks, shards, singletons, discovery, this process and recent events
+// -- The sidebar: tasks, shards, the store, singletons, discovery, this process and recent events
 
 let showAllEvents = false;
 
@@ -376,6 +376,7 @@ function draw() {
   if (snapshot.peers.size) drawNodes(snapshot);
   drawSection("crashing", snapshot.crashing_tasks.length > MAX_TASK_FINDINGS ? snapshot.crashing_tasks : [], crashingTaskItem);
   drawSection("shards", snapshot.shards, shardsItem);
+  drawSection("store", snapshot.store, shardsItem);
   drawSection("singletons", snapshot.singletons ?? [], singletonItem);
   drawDiscovery();
   drawProcess();
