@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from .base import MISSING
 from .errors import ConversionError
-from .pydantic_classes import is_equal
+from .pydantic_classes import is_equal, is_model
 from .sameness import Sameness, is_comparable, parts_of
 
 _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
@@ -107,7 +107,7 @@ class OtherAttributes:
 
             if copied is MISSING:  # A class with `__getattr__` may compute it again, as attrs does.
                 is_resource = not (self.is_stored or is_comparable(item))
-                arrives = is_resource or hasattr(cls, "__getattr__")
+                arrives = is_resource or (hasattr(cls, "__getattr__") and not is_model(cls))
             elif copied is default:
                 arrives = item is default or is_equal(item, default, if_unknown=False)
             else:

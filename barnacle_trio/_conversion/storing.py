@@ -4,6 +4,7 @@ A call may drop a field that its receiver does not know, or a private cache. A s
 """
 
 import dataclasses
+from collections.abc import MutableMapping, MutableSequence, MutableSet
 from typing import Any
 
 from barnacle_trio._base.formatting import shorten
@@ -11,28 +12,50 @@ from barnacle_trio.etf import Atom, Map
 from .attributes import OtherAttributes
 from .base import Conversion, decoded_atom, is_map
 from .errors import ConversionError
-from .pydantic_classes import is_model
+from .pydantic_classes import is_model, is_sqlmodel
 from .record_classes import RecordClass
 from .unset_fields import UNSET, split_flags
 
+_MUTABLE = (MutableMapping, MutableSequence, MutableSet)
 
-class _PrivateAttributes(OtherAttributes):
-    """The private attributes of a pydantic model, which are not in its ``__dict__``."""
+
+class _ModelAttributes(OtherAttributes):
+    """Also finds the declared private attributes of a pydantic model, which have their own dict."""
 
     def read(self, record: Any) -> dict[str, Any]:
-        return dict(record.__pydantic_private__ or {})
+        return super().read(record) | (record.__pydantic_private__ or {})
 
 
 def with_private_attributes(record: RecordClass, cls: Any) -> RecordClass:
     """Return a description of a class in which no attribute of an instance may be lost."""
     fields = {field.name for field in record.fields}
-    if is_model(cls) and cls.__private_attributes__:
-        private = _PrivateAttributes(cls, fields, is_stored=True)
-        return dataclasses.replace(record, other_attributes=private, may_change_fields=True)
+    if is_model(cls) and not is_sqlmodel(cls):  # SQLAlchemy keeps its own state in each row.
+        of_model = _ModelAttributes(cls, fields, is_stored=True)
+        return dataclasses.replace(record, other_attributes=of_model, may_change_fields=True)
     if is_model(cls) or dict in record.classes or issubclass(cls, BaseException):
         return record
     attributes = OtherAttributes.of(cls, fields, is_stored=True)
     return dataclasses.replace(record, other_attributes=attributes)
+
+
+def refusing_subclasses(container: Conversion) -> Conversion:
+    """Wrap the conversion of a container, so that it refuses one such as a `Counter`.
+
+    The next call would get a plain one, on which the same code does something else.
+    """
+    dump_items = container.dump
+    (loaded_as,) = container.classes
+
+    def dump(value: Any) -> Any:
+        kind = type(value)
+        if kind not in (dict, list, set) and isinstance(value, _MUTABLE):
+            raise ConversionError(
+                f"this {kind.__name__} would be loaded as a plain {loaded_as.__name__}, which "
+                f"behaves differently: store a {loaded_as.__name__}"
+            )
+        return dump_items(value)
+
+    return dataclasses.replace(container, dump=dump)
 
 
 def refusing_unknown_fields(record: Conversion) -> Conversion:

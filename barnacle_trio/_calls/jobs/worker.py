@@ -93,6 +93,7 @@ class WorkerOptions(NamedTuple):
     gate: SlotGate | None = None  # Until it opens, only one of the slots is used.
     loop: asyncio.AbstractEventLoop | None = None  # See `Executors.create`.
     encode: Callable[[Any, Limits], protocol.Payload] = protocol.encode_payload  # For one result.
+    max_announced: int = MAX_MEMBERSHIPS  # Of its slots, in each group; see `MAX_SLOT_MEMBERSHIPS`.
 
     @property
     def usable_slots(self) -> int:
@@ -125,6 +126,7 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
 ) -> None:
     """Run a worker until the node is closed. Restart the worker after an exit signal."""
     exit_log = RateLimitedLogger(logger)
+    has_started = False
 
     with executors.thread_for(printable(options.name), options.slots) as thread:
         while not processes.phase.is_closed:
@@ -134,15 +136,21 @@ async def serve_worker(  # noqa: ASYNC128 - `JobWorker.run` calls `started`
             try:
                 await worker.run(groups, task_status)
             except NodeLeft:
-                return
+                break
             except ProcessExit as exit_signal:
                 reason = shorten(exit_signal.reason, 200)
                 exit_log.warning(
                     "[%s] received an exit signal (%s); restarting", printable(options.name), reason
                 )
+            finally:
+                has_started |= worker.has_started
 
-            task_status = trio.TASK_STATUS_IGNORED
+            if has_started:
+                task_status = trio.TASK_STATUS_IGNORED
             await trio.sleep(RESTART_DELAY)
+
+    if not has_started:
+        raise trio.ClosedResourceError("this node was closed")
 
 
 class Sender(Protocol):
@@ -225,6 +233,7 @@ class JobWorker:
         )
         self._turns: dict[Turn, RunningTurn] = {}
         self._running_jobs = 0
+        self.has_started = False
         self._is_stepping = False
         self._is_stopped = False
         self._is_draining = False
@@ -303,6 +312,7 @@ class JobWorker:
                 if gate := self._options.gate:
                     gate.on_open = partial(self._add_slots, groups)
                     self._add_slots(groups)  # A call of the previous instance may have opened it.
+                self.has_started = True
                 task_status.started(self._endpoint.pid)
                 await self._endpoint.run(self._step)
             except BaseException as error:
@@ -352,7 +362,12 @@ class JobWorker:
     def _announce_slots(self, groups: Groups, slots: int, extra_batches: int = 0) -> None:
         def join(group: Any, jobs: int) -> None:
             spare = (MAX_SLOT_MEMBERSHIPS - groups.scope(SCOPE).local_memberships) // 2
-            groups.join(self._endpoint.inbox, SCOPE, group, count=max(1, min(jobs, spare)))
+            groups.join(
+                self._endpoint.inbox,
+                SCOPE,
+                group,
+                count=max(1, min(jobs, spare, self._options.max_announced)),
+            )
             self._joined[group] = None
 
         options = self._options

@@ -33,12 +33,15 @@ class Stored[Key, State](Shards[Key]):
     ``del``, `get` and `setdefault`. Changes in place are saved too. ``del`` also cancels the key's
     timers. Any other use raises `RuntimeError`. A state may have up to 256 KiB.
 
+    Only an exception that ends the call undoes anything. One that the function catches does not,
+    even if it comes from another stored function that it has called directly.
+
     A nested call from a transaction may read stored keys, but fails if it would change one. Use
     `call_soon` for that.
 
-    The state's class may gain fields that have defaults. A worker with the older class keeps their
-    values. Whatever else would lose data fails the call with a `ConversionError`, which names the
-    field, and leaves the row alone.
+    If ``state_type`` is one class, that may gain fields with defaults, and a worker with the older
+    class keeps their values. Whatever else would lose data fails the call with a `ConversionError`,
+    which names the field, and leaves the row alone.
 
     Args:
       name: identifies these keys in the cluster and in the database.
@@ -168,6 +171,7 @@ class Stored[Key, State](Shards[Key]):
         """A stream of every key that has a state, with that state, in no useful order.
 
         It reads the database in pages, so it is not a snapshot. Each key comes at most once.
+        If a row cannot be converted, the stream fails after all the others.
         """
         return self._streams[1]
 

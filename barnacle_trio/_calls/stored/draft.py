@@ -1,5 +1,6 @@
 """What a function sees of its key, and all that it changes. Only a save makes any of it real."""
 
+from functools import cached_property
 from typing import Any
 
 from barnacle_trio._base.errors import ConfigurationError
@@ -33,7 +34,7 @@ class Draft:
         self.key = holder.key
         self.database = database
         self.stored: bytes | None = None
-        self.encoded: bytes | None = None
+        self.encoded: bytes | None  # No default, which could pass for a deletion.
         self.plans: dict[bytes, Plan] = {}
         self.ended: list[bytes] = []
         self.ends_timers = False
@@ -80,6 +81,11 @@ class Draft:
         self.plans = {plan.id: plan for plan in self.plans.values() if not plan.is_timer}
 
     # -- planned calls ----------------------------------------------------------------------------
+
+    @cached_property
+    def clock_offset(self) -> float:
+        """Add it to a timestamp. It is read once, so that equal times give equal results."""
+        return self.database.time_of(0.0)
 
     def plan(self, plan: Plan) -> None:
         size = self._planned_bytes + len(plan.arguments)

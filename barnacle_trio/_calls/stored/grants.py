@@ -23,12 +23,16 @@ from barnacle_trio._calls.shards.keys import SHARD_COUNT
 from barnacle_trio._calls.shards.shard import Shard
 from barnacle_trio._calls.shards.view import GroupWatcher, ShardView
 from barnacle_trio.etf import Atom
+from .store import Store
 
 logger = logging.getLogger("barnacle_trio.node")
 
 HOLDS = Atom("holds")
 _GROUP_TAG = Atom("barnacle_stored")
 _MASK_BYTES = SHARD_COUNT // 8
+# Seconds without its database after which a worker leaves its keys to those that have it. By then,
+# they have noticed it too if the database is down for all.
+_STEP_BACK_SECONDS = 15.0
 _STARTING = "has not heard from the other workers yet"
 
 type Send = Callable[[NodeName, tuple[Any, ...]], None]
@@ -45,6 +49,7 @@ class Identity(NamedTuple):
 class _Peer:
     identity: Identity
     sees_us: bool
+    has_store: bool  # Whether it can use its database now.
     held: int  # a bit for each shard
 
 
@@ -64,6 +69,7 @@ class Grants:
         self,
         name: str,
         identity: Identity,
+        store: Store,
         view: ShardView,
         scope: Scope,
         send: Send,
@@ -74,6 +80,7 @@ class Grants:
         self.changed = trio.Event()  # It is replaced whenever `obstacle` has changed.
         self._name = name
         self._identity = identity
+        self._store = store
         self._view = view
         self._scope = scope
         self._local = NodeName(scope.pid.node.name)
@@ -106,11 +113,11 @@ class Grants:
     @contextmanager
     def watching(self, on_change: Callable[[], None]) -> Iterator[None]:
         self._on_change = on_change
-        self._view.watchers[self._announce_soon] = None
+        self._view.watchers[self._announce_soon] = self._store.listeners[self._announce_soon] = None
         try:
             yield
         finally:
-            del self._view.watchers[self._announce_soon]
+            del self._view.watchers[self._announce_soon], self._store.listeners[self._announce_soon]
 
     def holder(self, shard: Shard) -> NodeName | None:
         holders = (name for name, peer in self._peers.items() if peer.held >> shard.index & 1)
@@ -177,20 +184,22 @@ class Grants:
     def _announce(self, members: set[NodeName]) -> None:
         self._must_announce = False
         held = self._held.to_bytes(_MASK_BYTES, "little")
+        has_store = self._store.problem is None
         for name in sorted(members):
-            self._send(name, (HOLDS, self._name, *self._identity, name in self._view.workers, held))
+            sees_it = name in self._view.workers
+            self._send(name, (HOLDS, self._name, *self._identity, sees_it, has_store, held))
 
     def receive(self, name: NodeName, fields: list[Any]) -> None:
         """Handle a peer's announcement."""
         match fields:
-            case [bytes(store_id), bytes(host), bool(sees_us), bytes(mask)] if (
+            case [bytes(store_id), bytes(host), bool(sees_us), bool(has_store), bytes(mask)] if (
                 max(len(store_id), len(host)) <= 255 and len(mask) == _MASK_BYTES
             ):
                 held = int.from_bytes(mask, "little")
                 if name in self._peers:
                     self._end_tenures(self._peers[name].held)
                 self._end_tenures(held)
-                self._peers[name] = _Peer(Identity(store_id, host), sees_us, held)
+                self._peers[name] = _Peer(Identity(store_id, host), sees_us, has_store, held)
                 self._has_work.set()
 
     def _end_tenures(self, held_elsewhere: int) -> None:
@@ -209,13 +218,20 @@ class Grants:
             logger.error("[%s] %s %s", self._name, self._local, refusal)
 
         is_unsure = not is_in_service and any(name not in self._peers for name in others)
-        obstacle = refusal or (_STARTING if is_unsure else None)
+        obstacle = refusal or (_STARTING if is_unsure else self._lone_outage(others))
         self.refusal = refusal
         if obstacle != self.obstacle:
             self.obstacle = obstacle
             self._on_change()
             self.changed.set()
             self.changed = trio.Event()
+
+    def _lone_outage(self, others: list[NodeName]) -> str | None:
+        problem = self._store.problem
+        if problem is None or trio.current_time() < problem.since + _STEP_BACK_SECONDS:
+            return None
+        can_be_replaced = any(self._peers[name].has_store for name in others if name in self._peers)
+        return "cannot use its store" if can_be_replaced else None
 
     def _refusal_beside(
         self, name: NodeName, members: set[NodeName], is_in_service: bool

@@ -78,7 +78,7 @@ def call_at[**P](
             "when must be a datetime with a time zone, since workers may be in different ones, as "
             f"in datetime.now(UTC) + timedelta(hours=1), got {safe_repr(when)}"
         )
-    due = _require_draft("call_at").database.time_of(when.timestamp())
+    due = _require_draft("call_at").clock_offset + when.timestamp()
     return _plan("call_at", due, function, args, kwargs)
 
 
@@ -169,7 +169,7 @@ def _check_function(method: str, function: Any) -> Definition:
     if definition.raises:
         raise ConfigurationError(
             f"{subject}, which has raises=, because nobody could catch the exception: plan a "
-            "function that handles that case itself"
+            "function that checks for that case, before it changes anything"
         )
     if options_of(function) != CallOptions():
         raise ConfigurationError(

@@ -73,8 +73,9 @@ class Receipt(NamedTuple):
         digest, status, term = decode(data)
         if digest != self.digest:
             error = ValueError(
-                "this idempotency_key was already used for this key, with another function or "
-                "other arguments, so nothing has run: give each request its own"
+                "an earlier call with this idempotency_key has run, with another function or other "
+                "arguments, so this one has not. If it is the same request, as after a deployment "
+                "that has added a field, it is done. A new request needs a new idempotency_key"
             )
             return replace(Failure.capture(error), exception=None)  # It is the caller's mistake.
         return encode(term) if status is OK else Failure.from_term(term) or Failure("", "")

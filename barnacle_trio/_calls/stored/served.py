@@ -1,15 +1,17 @@
 """One `Stored` on one worker."""
 
 from collections.abc import Set
+from contextlib import suppress
 from typing import Any
 
 import trio
 
+from barnacle_trio._base.background import open_background
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.validation import is_local
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._calls.remote.caller import Caller
-from barnacle_trio._calls.remote.function import Definition
+from barnacle_trio._calls.remote.function import MAX_NAME_CHARS, Definition
 from barnacle_trio._calls.remote.serving import FunctionServer
 from barnacle_trio._calls.shards.keys import MAX_KEY_BYTES
 from barnacle_trio._calls.shards.owner import ShardOwner
@@ -45,7 +47,7 @@ class ServedKeys:
         is_bound = store.database.is_file and not is_local(host.name.host)
         identity = Identity(store.id, host.name.host.encode() if is_bound else b"")
         view, scope = host.shards.view(stored), host.groups.scope(SCOPE)
-        self.grants = Grants(self.name, identity, view, scope, send, self.runner.search)
+        self.grants = Grants(self.name, identity, store, view, scope, send, self.runner.search)
 
         self._stored = stored
         self._send = send
@@ -63,25 +65,29 @@ class ServedKeys:
         watch = stored.watch.implement(self.watchers.watch, max_concurrent=MAX_WATCHERS + 100)
         async with (
             self._host.shards.attach(stored, locks=self.grants) as self._owner,
-            trio.open_nursery() as nursery,
+            open_background(f"the keys of {self.name}") as nursery,
         ):
             self.watchers.nursery = nursery
             await nursery.start(server.serve, [watch])
             nursery.start_soon(self._serve_scans, server)
             nursery.start_soon(self.runner.run)
             task_status.started(self)
+            await trio.sleep_forever()
 
     async def _serve_scans(self, server: FunctionServer) -> None:
         """Any worker can scan, except one whose store is not that of the others."""
         grants = self.grants
         scan = self._stored.scan.implement(self.watchers.scan, max_concurrent=MAX_SCANS)
+
+        async def serve() -> None:
+            with suppress(trio.ClosedResourceError):  # The node is leaving.
+                await server.serve([scan])
+
         while True:
             while grants.obstacle is not None:
                 await grants.changed.wait()
-            if self._host.processes.phase.is_draining or self._host.processes.phase.is_closed:
-                return
             async with trio.open_nursery() as nursery:
-                await nursery.start(server.serve, [scan])
+                nursery.start_soon(serve)
                 while grants.refusal is None:
                     await grants.changed.wait()
                 nursery.cancel_scope.cancel("this worker has another store")
@@ -128,7 +134,7 @@ class ServedKeys:
             case [] if tag is PLANNED:
                 self.runner.search()
             case [bytes(key), bytes(function)] if tag is PLANNED and self._is_key(key):
-                self.runner.notify(key, function.decode(errors="replace"))
+                self.runner.notify(key, function[: 4 * MAX_NAME_CHARS].decode(errors="replace"))
 
     def _is_key(self, encoded: bytes) -> bool:
         """The runner puts these bytes into a request, so they must be exactly one key."""

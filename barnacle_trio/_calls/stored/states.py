@@ -8,6 +8,7 @@ from barnacle_trio._conversion.api import ConversionError, converter_for, within
 from barnacle_trio._conversion.base import STRUCT, decoded_atom
 from barnacle_trio._conversion.containers import MAP_SET
 from barnacle_trio._conversion.hints import class_of, is_typed_dict, unwrap
+from barnacle_trio._conversion.unset_fields import UNSET, flags_of_map, without_flags
 from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Map, decode, encode
 from barnacle_trio.etf._encode import canonical
 
@@ -15,15 +16,17 @@ MAX_BYTES = 256 * 1024  # of a state, a receipt or a planned call, since convers
 _LIMITS = Limits(max_bytes=MAX_BYTES + 1024)  # It stops a huge value early.
 _MEMBERS = Atom("map")
 
-type Fields = dict[Any, Any]  # The terms of fields, by their keys.
+# By the key of each field: its term, and whether pydantic regards it as not set.
+type Fields = dict[Any, tuple[Any, int]]
 
 
 class StateCodec:
     """Any thread may use it. Both methods raise `ConversionError`, which names the field."""
 
     def __init__(self, annotation: Any) -> None:
-        self._converter = converter_for(annotation, is_strict=True, for_store=True)
+        self._converter = converter_for(annotation, is_strict=True, for_python=True, for_store=True)
         self._fields = {decoded_atom(name): name for name in self._converter.fields}
+        self._keys = {*self._fields, UNSET}
         self._may_omit_fields = is_typed_dict(class_of(unwrap(annotation)))
 
     def decode(self, data: bytes) -> tuple[Any, Fields]:
@@ -32,11 +35,12 @@ class StateCodec:
             term = decode(data)
         except DecodeError as error:
             raise ConversionError(f"the row is damaged: {error}") from None
-        if not self._fields or type(term) is not dict or term.keys() <= self._fields.keys():
+        if not self._fields or type(term) is not dict or term.keys() <= self._keys:
             return self._converter.load(term), {}
 
-        unknown = {key: term.pop(key) for key in list(term) if key not in self._fields}
-        missing = [name for key, name in self._fields.items() if key not in term]
+        fields = _split(term)
+        unknown = {key: fields.pop(key) for key in list(fields) if key not in self._fields}
+        missing = [name for key, name in self._fields.items() if key not in fields]
         if missing and not self._may_omit_fields:
             key = next(iter(unknown))
             name = shorten(key.name if type(key) is Atom else key)
@@ -44,14 +48,14 @@ class StateCodec:
                 f"the stored value has the field {name}, and the class has {missing[0]!r} instead, "
                 "so a value would be lost: keep the old field, and only add fields"
             )
-        return self._converter.load(term), unknown
+        return self._converter.load(_join(fields)), unknown
 
     def encode(self, state: Any, unknown: Fields, stored: bytes | None) -> bytes:
         """Return the bytes for a state. ``stored`` are those that it was loaded from, if any."""
 
         def dump() -> Any:
             terms.append(self._converter.dump(state))
-            return terms[0] | unknown if unknown else terms[0]
+            return _join(_split(terms[0]) | unknown) if unknown else terms[0]
 
         terms: list[Any] = []
         data = encode_limited(dump, "split it among several keys")
@@ -59,6 +63,18 @@ class StateCodec:
             # A change in place passes no validator, but the next load does. It must not fail then.
             self._converter.load(terms[0])
         return data
+
+
+def _split(record: dict[Any, Any]) -> Fields:
+    terms = without_flags(record)
+    flags = flags_of_map(record) or bytes(len(terms))
+    return {key: (terms[key], flag) for key, flag in zip(terms, flags, strict=True)}
+
+
+def _join(fields: Fields) -> dict[Any, Any]:
+    record = {key: term for key, (term, _flag) in fields.items()}
+    flags = bytes(flag for _term, flag in fields.values())
+    return record | {UNSET: flags} if any(flags) else record
 
 
 def encode_limited(dump: Callable[[], Any], remedy: str) -> bytes:

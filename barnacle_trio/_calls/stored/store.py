@@ -1,7 +1,7 @@
 """A node's connections to its store. All of its `Stored` share them, and so their statements."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
@@ -40,6 +40,7 @@ class Store:
 
     Attributes:
       id: that of the store, once `open` has returned.
+      listeners: called whenever `problem` has begun or ended, or an attempt has failed again.
       chore_link: for statements that need no second attempt.
     """
 
@@ -48,6 +49,7 @@ class Store:
         self.figures = figures
         self.cache = Cache()
         self.id = b""
+        self.listeners: dict[Callable[[], None], None] = {}
 
         self._log = RateLimitedLogger(logger, interval=LOG_INTERVAL)
         self._has_logged_problem = False
@@ -66,6 +68,8 @@ class Store:
         return min(problems, key=lambda problem: problem.since, default=None)
 
     def _on_link_change(self) -> None:
+        for listener in self.listeners:
+            listener()
         if (problem := self.problem) is None:
             self.cache.clear()  # After an outage, the database may be a restored backup.
             if self._has_logged_problem:

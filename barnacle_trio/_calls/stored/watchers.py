@@ -8,6 +8,7 @@ import trio
 
 from barnacle_trio._calls.shards.keys import describe_key
 from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio.etf import DecodeError
 from .databases import statements
 from .databases.interface import NO_ROW, Connection, Query, StoreError
 from .declaration import Stored
@@ -140,7 +141,24 @@ class Watchers:
             await connection.check()
             return rows
 
+        first_error: ConversionError | None = None
         while rows := await self._store.chores.ask(read_page):
             for last, data in rows:
-                key = self._stored._keys.decode(last)
-                yield key, self._decode(key, data)  # noqa: ASYNC119 - see above
+                try:
+                    key = self._decode_key(last)
+                    state = self._decode(key, data)
+                except ConversionError as error:  # One row must not hide those after it.
+                    first_error = first_error or error
+                else:
+                    yield key, state
+        if first_error is not None:
+            raise first_error
+
+    def _decode_key(self, encoded: bytes) -> Any:
+        try:
+            return self._stored._keys.decode(encoded)
+        except (ConversionError, DecodeError) as error:
+            raise ConversionError(
+                f"a row of {self._stored.name!r} has a key of another key_type ({error}): restore "
+                "the type, which must never change"
+            ) from None

@@ -16,7 +16,7 @@ def deposit(owner: str, cents: int) -> int:
 
 @remote(shards=wallets, raises=TooPoor)
 async def withdraw(owner: str, cents: int) -> int:
-    wallets[owner] = wallets.get(owner, 0) - cents
+    wallets[owner] = wallets.get(owner, 0) - cents  # First, so that the exception must undo it.
     if wallets[owner] < 0:
         raise TooPoor(owner)
     return wallets[owner]

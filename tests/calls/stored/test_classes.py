@@ -1,5 +1,6 @@
 """A changed class loses nothing: what cannot be kept fails the call, and leaves the row alone."""
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
@@ -175,6 +176,10 @@ class Attrs:
     name: str
 
 
+class BareModel(pydantic.BaseModel):
+    name: str
+
+
 class Model(pydantic.BaseModel):
     name: str
     age: int = pydantic.Field(default=0, ge=0)
@@ -182,7 +187,7 @@ class Model(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-@pytest.mark.parametrize("cls", [Plain, Counting, Attrs, Model])
+@pytest.mark.parametrize("cls", [Plain, Counting, Attrs, Model, BareModel])
 async def test_private_attribute_that_would_be_lost_fails_the_call(memory_cluster, cls, is_nested):
     version = Version(memory_cluster, list[cls] if is_nested else cls)
     await version.put([cls(name="a")] if is_nested else cls(name="a"))
@@ -228,3 +233,41 @@ async def test_state_of_any_annotation(memory_cluster, cls, state):
     version = Version(memory_cluster, cls)
     await version.put(state)
     assert await version.run(lambda stored, key: (key in stored, stored[key])) == (True, state)
+
+
+async def test_counter_is_refused_because_it_would_become_a_dict(memory_cluster):
+    with pytest.raises(RemoteError, match=r"\[0\]: this Counter would be loaded as a plain dict"):
+        await Version(memory_cluster, list[dict[str, int]]).put([Counter("ab")])
+
+
+async def test_unset_fields_of_a_model_stay_unset_through_a_rollback(memory_cluster):
+    class Before(pydantic.BaseModel):
+        name: str = ""
+        email: str | None = None
+
+    class After(Before):
+        rank: int = 0
+        note: str = ""
+
+    old, new = Version(memory_cluster, Before), Version(memory_cluster, After)
+    await new.put(After(rank=7))
+    await old.run(lambda stored, key: setattr(stored[key], "name", "b"))
+    assert (await new.get()).model_dump(exclude_unset=True) == {"name": "b", "rank": 7}
+
+
+async def test_unreadable_row_is_no_listed_exception_and_hides_no_other(memory_cluster):
+    await Version(memory_cluster, str).put("text")
+    things = Stored("things", str, int)
+
+    @remote(shards=things, raises=ValueError)
+    async def count(key: str) -> None:
+        things[key] = things.get(key, 0) + 1
+
+    node = await memory_cluster.worker("worker", count)
+    with pytest.raises(RemoteError, match="expected int"):
+        await node.run(count, "key")
+    await node.run(count, "later key")
+    async with node.stream(things.scan) as rows:
+        assert await anext(rows) == ("later key", 1)
+        with pytest.raises(RemoteError, match=r"things\['key'\]: expected int"):
+            await anext(rows)

@@ -3,15 +3,17 @@
 import copy
 import sqlite3
 from collections.abc import AsyncIterator
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 import trio
 
 from barnacle_trio import ConfigurationError, Shards, Stored, open_node, remote
 from barnacle_trio._calls.stored import store as store_module
+from barnacle_trio._node.node import runtime_of
 from barnacle_trio.testing import open_memory_nodes
 from tests.calls.stored.bank import balance, credit, deposit, wallets
+from tests.support.few_shards import few_shards
 from tests.support.ports import free_port
 from tests.support.postgres_server import PASSWORD
 
@@ -192,3 +194,17 @@ async def test_wrong_postgres_is_refused(memory_cluster, postgres_store, monkeyp
         text = await refusal(memory_cluster, url)
         assert message in text
         assert PASSWORD not in text
+
+
+@pytest.mark.parametrize("steps", range(0, 40, 2))
+async def test_node_can_close_while_serving_starts(steps):
+    async def serve(node):
+        with suppress(trio.ClosedResourceError):
+            await node.serve(credit)
+
+    with few_shards():
+        async with trio.open_nursery() as outer, open_memory_nodes("worker@memory") as (node,):
+            outer.start_soon(serve, node)
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+    assert runtime_of(node).stored.store is None

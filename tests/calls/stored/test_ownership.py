@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from barnacle_trio import ProcessDown, Shards, current_node, remote
+from barnacle_trio._calls.stored.databases.interface import StoreError
 from barnacle_trio._node.node import runtime_of
 from tests.calls.stored.bank import BANK, balance, credit, wallets
 from tests.calls.stored.stores import create_store
@@ -217,3 +218,25 @@ async def test_worker_waits_for_plain_shards_of_the_same_name(
 
     await old.drain(5)
     assert await call_all(new, where) == {new.name}
+
+
+async def test_worker_that_alone_has_lost_the_database_steps_back(
+    memory_cluster, autojump_clock, monkeypatch
+):
+    good = await memory_cluster.worker("good", *SERVED)
+    cut_off = await memory_cluster.worker("cut_off", *SERVED)
+    await memory_cluster.settle(wallets)
+
+    async def refuse():
+        raise StoreError("connection refused")
+
+    with monkeypatch.context() as patch:
+        for link in runtime_of(cut_off).stored.store._links:
+            link.close()
+            patch.setattr(link, "_connect", refuse)
+        with trio.fail_after(30):
+            assert await call_all(good, credit.options(retries=1), 1) == {1}
+
+    await call_all(good, credit, 1)
+    await memory_cluster.settle(wallets)
+    assert await call_all(good, where) == {good.name, cut_off.name}

@@ -193,12 +193,13 @@ async def test_timer_is_on_time(memory_cluster, autojump_clock, seconds):
 async def test_call_at_counts_from_the_real_time_under_a_mock_clock(memory_cluster, autojump_clock):
     @remote(shards=logs)
     async def remind_at(log: str, when: datetime) -> None:
-        call_at(when, append, log, line="ring")
+        for line in "ab":
+            call_at(when, append, log, line=line)
 
     node = await memory_cluster.worker("worker", *LOGS, remind_at)
     autojump_clock.jump(DAY)
     await node.run(remind_at, "log", datetime.now(UTC) + timedelta(hours=1))
-    for seconds, expected in ((3500, None), (100, ["ring"])):
+    for seconds, expected in ((3500, None), (100, ["a", "b"])):
         autojump_clock.jump(seconds)
         await memory_cluster.network.wait_for_planned_calls()
         assert await node.run(read, "log") == expected

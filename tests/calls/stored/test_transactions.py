@@ -250,8 +250,33 @@ async def test_nested_write_fails_and_changes_neither_key(cluster, is_direct):
     assert [await node.run(balance, owner) for owner in ("acme", "other")] == [10, 20]
 
 
+async def test_nested_write_through_a_batch_fails(memory_cluster, autojump_clock):
+    @remote
+    async def reward(owner: str) -> None: ...
+
+    async def reward_all(owners):
+        await trio.sleep(1)
+        if len(owners) > 1:
+            await current_node().run(credit, "bonus", 1)
+        return [None] * len(owners)
+
+    @remote(shards=wallets)
+    async def pay(owner: str) -> str:
+        try:
+            await current_node().run(reward, owner)
+        except RemoteError as error:
+            return error.message
+        return ""
+
+    node = await memory_cluster.worker("worker", *BANK, pay, reward.implement(reward_all, batch=8))
+    async with node.run_many(pay, "abcdef") as jobs:
+        assert any(["call_soon" in job.result async for job in jobs])
+    assert await node.run(balance, "bonus") is None
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
 async def test_task_that_outlives_a_transaction_may_write_but_not_use_its_state(
-    memory_cluster, autojump_clock
+    memory_cluster, autojump_clock, is_direct
 ):
     done = trio.Event()
 
@@ -262,11 +287,15 @@ async def test_task_that_outlives_a_transaction_may_write_but_not_use_its_state(
         await node.run(credit, "other", 1)
         done.set()
 
-    @remote(shards=wallets)
-    async def spawn(owner: str) -> None:
+    @remote
+    async def start() -> None:
         memory_cluster.nursery.start_soon(later, current_node())
 
-    node = await memory_cluster.worker("worker", *BANK, spawn)
+    @remote(shards=wallets)
+    async def spawn(owner: str) -> None:
+        await (start() if is_direct else current_node().run(start))
+
+    node = await memory_cluster.worker("worker", *BANK, start, spawn)
     await node.run(spawn, "acme")
     await done.wait()
     assert [await node.run(balance, owner) for owner in ("acme", "other")] == [None, 1]
