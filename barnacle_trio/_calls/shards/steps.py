@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 import trio
 
+from barnacle_trio._calls.jobs.protocol import OK
 from barnacle_trio._calls.jobs.queue_items import JobRequest
 from barnacle_trio._calls.jobs.worker import JobWorker
 from barnacle_trio._execution.executor import CANCELLED
@@ -28,6 +29,12 @@ class Lost(NamedTuple):
     """The outcome of a call whose caller gets `ProcessDown` with this reason."""
 
     reason: Any
+
+
+class Uncounted(NamedTuple):
+    """The encoded result of a call that had nothing to do, which is no success of its function."""
+
+    result: bytes
 
 
 RUN: Any = object()  # In place of an outcome: the function must run now.
@@ -111,6 +118,11 @@ class SteppedWorker(KeyedWorker):
         super()._release(request)
 
     def skip_function(self, outcome: Any, ticket: JobTicket) -> None:
+        if type(outcome) is Uncounted:
+            ticket.request.sender.finish(ticket.request, OK, outcome.result, None)
+            self._release(ticket.request)
+            return
+
         call = RunningCall(self.name)
         call.started_at = now = trio.current_time()
         self._conclude(ticket.request, outcome, call, now)

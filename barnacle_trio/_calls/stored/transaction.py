@@ -15,7 +15,7 @@ from barnacle_trio._calls.remote.function import Definition
 from barnacle_trio._calls.remote.protocol import PLANNED
 from barnacle_trio._calls.shards.holders import TRANSACTION, Holder
 from barnacle_trio._calls.shards.protocol import KEY_CHANGED, MAX_CAUSE_CHARS, STORE_UNAVAILABLE
-from barnacle_trio._calls.shards.steps import AGAIN, RUN, Lost, OnOutcome
+from barnacle_trio._calls.shards.steps import AGAIN, RUN, Lost, OnOutcome, Uncounted
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio.etf import DecodeError, decode, encode
@@ -122,7 +122,7 @@ class Transaction:
         The result of a planned call is the name of the function to call next, or None.
         """
         if due is None or due.function != self._function:
-            self._finish(encode(due and due.function))
+            self._finish(Uncounted(encode(due and due.function)))
             return
         try:
             self._request.update(decode(due.arguments))

@@ -161,6 +161,7 @@ async def test_failing_call_is_postponed_with_those_behind_it_and_never_dropped(
         await trio.sleep(0.01)
     assert errors == [(b"OSError: no\\x00 mail",)]
     assert await node.run(read, "log") == ["first"]
+    assert runtime_of(node).processes.jobs["remote:append", "done"] == 2
 
     is_broken = False
     await until_state(node, logs, "log", ["first", "bad", "last"])
