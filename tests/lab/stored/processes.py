@@ -82,21 +82,37 @@ class Site:
         self._workers[name] = await self._stack.enter_async_context(program)
         self.programs.append(self._workers[name])
 
+    async def replace_exited_workers(self):
+        for name, worker in self._workers.items():
+            if worker.process.returncode is not None:
+                problem = f"{name} has exited with {worker.process.returncode}:\n{worker.err}"
+                print(problem, file=sys.stderr)
+                self._callers.problems.append(problem)
+                await self._restart(name)
+
+    async def _restart(self, name):
+        await self._workers[name].end(None, TIMEOUT)
+        await self._launch(name)
+        await self._workers[name].line(" serves ", TIMEOUT)
+
     async def _time_recovery(self, label):
         began = trio.current_time()
-        with trio.fail_after(TIMEOUT):
+        with trio.move_on_after(TIMEOUT) as reading:
             async with trio.open_nursery() as nursery:
                 for client in self.clients:
                     nursery.start_soon(self._callers.read_all, client)
+        if reading.cancelled_caught:
+            logs = [f"{name}:\n{worker.err[-4000:]}" for name, worker in self._workers.items()]
+            problem = "\n".join([f"some keys do not answer after {label}", *logs])
+            print(problem, file=sys.stderr)
+            self._callers.problems.append(problem)
         self.recoveries[label].append(trio.current_time() - began)
 
     async def _replace(self, signal_number, label):
         name = random.choice([*self._workers])
         self._workers[name].process.send_signal(signal_number)
         await self._time_recovery(label)
-        await self._workers[name].end(None, TIMEOUT)
-        await self._launch(name)
-        await self._workers[name].line(" serves ", TIMEOUT)
+        await self._restart(name)
 
     async def kill(self):
         await self._replace(signal.SIGKILL, "SIGKILL")
@@ -168,6 +184,7 @@ async def _run(site, callers, seconds, rate):
                 print(
                     f"{left:5.0f} s left, {callers.counts['calls']} calls: {fault}", file=sys.stderr
                 )
+                await site.replace_exited_workers()
                 await getattr(site, fault)()
             is_over.set()
 
