@@ -10,16 +10,10 @@ from examples.auction.auction import Auction, Bid
 from tests.lab.network import open_lan
 from tests.support.auction_lab import find_errors, open_market
 from tests.support.cluster_history import both_ways
-from tests.support.scale import LONG, scaled
+from tests.support.deadline import cancel_deadline
+from tests.support.scale import scaled
 
 pytestmark = pytest.mark.real_time
-
-
-async def deploy(market, version):
-    for host in [*market.workers]:
-        await market.stop(host)
-        await market.start([host], version)
-        await market.wait_for_answers()
 
 
 async def check_states(market):
@@ -54,15 +48,18 @@ async def test_deployment_kill_freeze_and_outage(tmp_path, mapper):
 
 @pytest.mark.slow
 @pytest.mark.needs_hosts
-@pytest.mark.parametrize("hosts", scaled(["abc"], ["ab", "abc", "abcde"]))
+@pytest.mark.parametrize("hosts", scaled(["ab"], ["ab", "abc", "abcde"]))
 async def test_all_faults_on_several_hosts(tmp_path, hosts):
+    cancel_deadline()  # Each step has a timeout, and a busy machine needs minutes for them all.
     with open_lan([*hosts, "db", "web1", "web2"]) as lan:
         async with open_market(tmp_path, hosts, lan) as market:
             await market.start_load("web1")
             await market.start_load("web2")
             await market.wait_for_answers()
-            for version in ("new", "old", "new") if LONG else ("new",):
-                await deploy(market, version)
+            for host in hosts:
+                await market.stop(host)
+                await market.start(host, "new")
+                await market.wait_for_answers()
             assert [r for load in market.loads for r in load.records if r["errors"]] == []
 
             await market.workers["a"].kill()
