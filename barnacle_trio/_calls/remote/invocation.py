@@ -16,7 +16,7 @@ from barnacle_trio._base.propagation import set_values
 from barnacle_trio._base.sentry import fork_sentry_scope
 from barnacle_trio._base.user_code import close_generator
 from barnacle_trio._base.workarounds.asyncio_advice import add_asyncio_advice
-from barnacle_trio._calls.shards.holders import HOLDER, current_holder, leave_request
+from barnacle_trio._calls.shards.holders import HOLDER, current_holder
 from barnacle_trio._conversion.api import ConversionError, within_limits
 from barnacle_trio._execution.failure import attach_context
 from barnacle_trio._execution.item_buffer import check_yields_items
@@ -136,7 +136,7 @@ class TransactionInvoker(Invoker):
     def translate(self, error: BaseException) -> BaseException:
         # A `ConversionError` is a `ValueError`, but an unreadable state is no expected outcome.
         holder = current_holder.get()
-        is_unreadable = holder is not None and holder.steps and holder.steps.draft.is_unreadable
+        is_unreadable = holder is not None and holder.steps and holder.steps.has_unreadable_state
         if is_unreadable and isinstance(error, ConversionError):
             return error
         return super().translate(error)
@@ -220,7 +220,6 @@ class _Call:
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if self._values is not None:
             self._values.end()
-            leave_request(self._request)
         if error is not None:
             attach_context(error, copy_context())
         self._sentry_scope.__exit__(None, None, None)

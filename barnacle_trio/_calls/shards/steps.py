@@ -7,15 +7,16 @@ key's next call must not start.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from barnacle_trio._calls.jobs.protocol import OK
+from barnacle_trio._calls.jobs.protocol import OK, Payload
 from barnacle_trio._calls.jobs.queue_items import JobRequest
-from barnacle_trio._calls.jobs.worker import JobWorker
 from barnacle_trio._execution.executor import CANCELLED
+from barnacle_trio._execution.failure import Failure
 from barnacle_trio._execution.running import RunningCall
 from barnacle_trio.etf import Atom
 from .forwarding import describe_loss
@@ -37,19 +38,28 @@ class Uncounted(NamedTuple):
     result: bytes
 
 
-RUN: Any = object()  # In place of an outcome: the function must run now.
-AGAIN: Any = object()  # The outcome of a call that its caller must send again.
+class Next(Enum):
+    RUN = auto()  # The function must run now.
+    AGAIN = auto()  # The caller must send the call again.
 
-# Takes an encoded result, a `Failure`, or one of the above. It is called from another task.
-type OnOutcome = Callable[[Any], None]
+
+type Outcome = Payload | Failure | Lost | Uncounted | Next
+type OnOutcome = Callable[[Outcome], None]  # It is called from another task, and must not raise.
 
 
 class Steps(Protocol):
-    """The work around one call."""
+    """The work around one call. It uses callbacks, since a task for each call would be too slow.
+
+    Most calls need no wait in one of the two steps, so each can also say that it is done already.
+    """
 
     @property
     def delay(self) -> str | None:
         """See `Ticket.delay`."""
+
+    @property
+    def has_unreadable_state(self) -> bool:
+        """Whether the function has met a state that it cannot convert."""
 
     def begin(self, on_outcome: OnOutcome) -> bool:
         """Return True if the function may run now. Otherwise, ``on_outcome`` is called later."""
@@ -57,7 +67,7 @@ class Steps(Protocol):
     def seal(self) -> None:
         """Check the work of a function that has returned, in its thread, or fail the call."""
 
-    def end(self, result: Any, on_outcome: OnOutcome) -> bool:
+    def end(self, result: Payload | Failure, on_outcome: OnOutcome) -> bool:
         """Return True if the result stands. Otherwise, ``on_outcome`` is called later."""
 
 
@@ -79,8 +89,8 @@ class _SteppedTicket(JobTicket):
         if self.holder.steps.begin(self._on_begun):
             super().on_admit()
 
-    def _on_begun(self, outcome: Any) -> None:
-        if outcome is RUN:
+    def _on_begun(self, outcome: Outcome) -> None:
+        if outcome is Next.RUN:
             super().on_admit()
         else:
             self.worker.defer(self, partial(self.worker.skip_function, outcome))
@@ -117,7 +127,7 @@ class SteppedWorker(KeyedWorker):
             ticket.holder.steps = None
         super()._release(request)
 
-    def skip_function(self, outcome: Any, ticket: JobTicket) -> None:
+    def skip_function(self, outcome: Outcome, ticket: JobTicket) -> None:
         if type(outcome) is Uncounted:
             ticket.request.sender.finish(ticket.request, OK, outcome.result, None)
             self._release(ticket.request)
@@ -141,23 +151,24 @@ class SteppedWorker(KeyedWorker):
             self._endings[request] = _Ending(call, now)
             self._watch_endings(now)
 
-    def _on_ended(self, request: JobRequest, outcome: Any) -> None:
+    def _on_ended(self, request: JobRequest, outcome: Outcome) -> None:
         if (ending := self._endings.pop(request, None)) is not None:
             self._conclude(request, outcome, ending.call, ending.since)
             self.wake()
 
-    def _conclude(self, request: JobRequest, outcome: Any, call: RunningCall, at: float) -> None:
-        request.turn = None
-        if outcome is AGAIN and not request.is_cancelled:
+    def _conclude(
+        self, request: JobRequest, outcome: Outcome, call: RunningCall, at: float
+    ) -> None:
+        request.turn = None  # It has ended, and no longer has its requests.
+        if outcome is Next.AGAIN and not request.is_cancelled:
             self._send_back(self._tickets[request], Redirect(None, None))
             return
 
         if type(outcome) is Lost and not request.is_cancelled:
             request.sender.finish(request, *describe_loss(request, outcome.reason))
-            request.is_cancelled = True
-        is_void = outcome is AGAIN or type(outcome) is Lost
-        JobWorker.job_ended(self, request, CANCELLED if is_void else outcome, call, at)
-        self._release(request)
+            request.is_cancelled = True  # So it gets no second answer.
+        is_void = outcome is Next.AGAIN or type(outcome) is Lost
+        super().job_ended(request, CANCELLED if is_void else outcome, call, at)
 
     def _watch_endings(self, now: float) -> None:
         if self._endings and not self._has_timer:

@@ -26,8 +26,8 @@ class Stored[Key, State](Shards[Key]):
 
     A call's changes are in the database before its caller gets the result. A function that raises
     or is cancelled changes nothing. A call that ends with `ProcessDown` or a timeout may have been
-    saved; the options ``retries`` and ``idempotency_key`` repeat it safely. A worker needs the
-    option ``store`` of `open_node`.
+    saved, or may still be; the options ``retries`` and ``idempotency_key`` repeat it safely. A
+    worker needs the option ``store`` of `open_node`.
 
     During a call, and only for its key, this object works like a `dict`: it has ``[key]``, ``in``,
     ``del``, `get` and `setdefault`. Changes in place are saved too. ``del`` also cancels the key's
@@ -36,8 +36,8 @@ class Stored[Key, State](Shards[Key]):
     Only an exception that ends the call undoes anything. One that the function catches does not,
     even if it comes from another stored function that it has called directly.
 
-    A nested call from a transaction may read stored keys, but fails if it would change one. Use
-    `call_soon` for that.
+    A call from a transaction, or from a task that it starts, may read stored keys, but fails if it
+    would change one. Use `call_soon` for that.
 
     If ``state_type`` is one class, that may gain fields with defaults, and a worker with the older
     class keeps their values. Whatever else would lose data fails the call with a `ConversionError`,

@@ -39,10 +39,14 @@ type Send = Callable[[NodeName, tuple[Any, ...]], None]
 
 
 class Identity(NamedTuple):
-    """Workers may share keys only if this is equal. Ids begin with the time of their creation."""
+    """Workers may share keys only if this is equal."""
 
     store_id: bytes
     host: bytes  # Only for a file, since its copy on another machine has the same id.
+
+    def outranks(self, other: Identity) -> bool:
+        """Prefer the older store, which is more likely right. An id begins with its time."""
+        return self < other
 
 
 @dataclass(slots=True)
@@ -244,11 +248,10 @@ class Grants:
             )
 
         peer = self._peers.get(name)
-        # If both were already serving when they met, the older store is more likely the right one.
         if peer is None or peer.identity == self._identity:
             return None
-        if is_in_service and self._identity < peer.identity:
-            return None
+        if is_in_service and self._identity.outranks(peer.identity):
+            return None  # Both were already serving when they met.
         if peer.identity.store_id != self._identity.store_id:
             return f"{subject} has another store: give all workers the same one"
         return (

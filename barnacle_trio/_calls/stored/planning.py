@@ -18,12 +18,13 @@ from barnacle_trio._calls.remote.function import (
 )
 from barnacle_trio._calls.remote.propagation import add_variables
 from barnacle_trio._calls.remote.protocol import ARGS, KWARGS
+from barnacle_trio._calls.remote.signature import Signature
 from barnacle_trio._calls.shards.holders import forget_holders
 from barnacle_trio._calls.shards.keys import describe_key
-from barnacle_trio._conversion.api import ConversionError
+from barnacle_trio._conversion.api import ConversionError, within_limits
 from .databases.interface import Plan
 from .draft import Draft, current_draft
-from .states import encode_limited
+from .states import LIMITS, encode_stably, limited
 
 _EARLIEST_TIMER = 1.0  # In a row, 0 stands for "as soon as possible".
 
@@ -129,16 +130,9 @@ def _plan(
             "that call with call_soon()"
         )
 
-    def dump() -> dict[Any, Any]:
-        terms, keywords = signature.by_name(signature.dump_request(args, kwargs))
-        request = {ARGS: terms, KWARGS: {word.encode(): term for word, term in keywords.items()}}
-        signature.load_request(request)  # What the worker would refuse for ever must fail now.
-        add_variables(request)
-        forget_holders(request)
-        return request
-
     try:
-        arguments = encode_limited(dump, "store the data under a key, and pass that key")
+        with limited("store the data under a key, and pass that key"):
+            arguments = encode_stably(_create_request(signature, args, kwargs))
     except ConversionError as error:
         raise error._prepend_name(f"{method}({definition.label})").with_traceback(None) from None
 
@@ -156,6 +150,17 @@ def _plan(
     )
     draft.plan(plan)
     return timer
+
+
+def _create_request(
+    signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[Any, Any]:
+    terms, keywords = signature.by_name(within_limits(LIMITS, signature.dump_request, args, kwargs))
+    request = {ARGS: terms, KWARGS: {word.encode(): term for word, term in keywords.items()}}
+    signature.load_request(request)  # What the worker would refuse for ever must fail now.
+    add_variables(request)
+    forget_holders(request)
+    return request
 
 
 def _check_function(method: str, function: Any) -> Definition:

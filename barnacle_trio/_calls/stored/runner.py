@@ -78,6 +78,7 @@ class Runner:
         # Calls and timers have a search each, so that a flood of one kind cannot delay the other.
         self._wants_search = {False: trio.Event(), True: trio.Event()}  # by `is_timed`
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         try:
             async with trio.open_nursery() as self._nursery:
@@ -102,6 +103,7 @@ class Runner:
         elif 0 < delay <= HORIZON:
             self._nursery.start_soon(self._notify_at, key, function, due)
 
+    @trio.lowlevel.enable_ki_protection
     async def _notify_at(self, key: bytes, function: str, due: float) -> None:
         await self._sleep_until(due)
         self.notify(key, function)

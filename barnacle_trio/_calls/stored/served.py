@@ -12,10 +12,11 @@ from barnacle_trio._base.validation import is_local
 from barnacle_trio._calls.jobs.protocol import SCOPE
 from barnacle_trio._calls.remote.caller import Caller
 from barnacle_trio._calls.remote.function import MAX_NAME_CHARS, Definition
+from barnacle_trio._calls.remote.protocol import PLANNED
 from barnacle_trio._calls.remote.serving import FunctionServer
 from barnacle_trio._calls.shards.keys import MAX_KEY_BYTES
 from barnacle_trio._calls.shards.owner import ShardOwner
-from barnacle_trio.etf import Atom, DecodeError
+from barnacle_trio.etf import DecodeError
 from .databases.interface import Change, Plan
 from .declaration import Stored
 from .grants import HOLDS, Grants, Identity, Send
@@ -23,7 +24,6 @@ from .runner import Runner
 from .store import Store
 from .watchers import MAX_WATCHERS, Watchers
 
-PLANNED = Atom("planned")
 MAX_NOTICES = 32  # of one save. For more keys, a search is cheaper.
 MAX_SCANS = 16
 
@@ -74,6 +74,7 @@ class ServedKeys:
             task_status.started(self)
             await trio.sleep_forever()
 
+    @trio.lowlevel.enable_ki_protection
     async def _serve_scans(self, server: FunctionServer) -> None:
         """Any worker can scan, except one whose store is not that of the others."""
         grants = self.grants
@@ -128,12 +129,16 @@ class ServedKeys:
                 self._send(owner, (PLANNED, plan.name, plan.key, plan.function))
 
     def receive(self, peer: NodeName, tag: Any, fields: list[Any]) -> None:
+        if tag is HOLDS:
+            self.grants.receive(peer, fields)
+        elif tag is PLANNED:
+            self._receive_notice(fields)
+
+    def _receive_notice(self, fields: list[Any]) -> None:
         match fields:
-            case _ if tag is HOLDS:
-                self.grants.receive(peer, fields)
-            case [] if tag is PLANNED:
+            case []:
                 self.runner.search()
-            case [bytes(key), bytes(function)] if tag is PLANNED and self._is_key(key):
+            case [bytes(key), bytes(function)] if self._is_key(key):
                 self.runner.notify(key, function[: 4 * MAX_NAME_CHARS].decode(errors="replace"))
 
     def _is_key(self, encoded: bytes) -> bool:

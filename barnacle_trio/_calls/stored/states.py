@@ -1,6 +1,7 @@
 """Converts a state to the bytes in its row and back, and refuses whatever would lose data."""
 
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from barnacle_trio._base.formatting import shorten
@@ -13,7 +14,7 @@ from barnacle_trio.etf import Atom, DecodeError, EncodeError, Limits, Map, decod
 from barnacle_trio.etf._encode import canonical
 
 MAX_BYTES = 256 * 1024  # of a state, a receipt or a planned call, since conversion blocks the loop
-_LIMITS = Limits(max_bytes=MAX_BYTES + 1024)  # It stops a huge value early.
+LIMITS = Limits(max_bytes=MAX_BYTES)
 _MEMBERS = Atom("map")
 
 # By the key of each field: its term, and whether pydantic regards it as not set.
@@ -52,16 +53,12 @@ class StateCodec:
 
     def encode(self, state: Any, unknown: Fields, stored: bytes | None) -> bytes:
         """Return the bytes for a state. ``stored`` are those that it was loaded from, if any."""
-
-        def dump() -> Any:
-            terms.append(self._converter.dump(state))
-            return _join(_split(terms[0]) | unknown) if unknown else terms[0]
-
-        terms: list[Any] = []
-        data = encode_limited(dump, "split it among several keys")
+        with limited("split it among several keys"):
+            term = within_limits(LIMITS, self._converter.dump, state)
+            data = encode_stably(_join(_split(term) | unknown) if unknown else term)
         if data != stored:
             # A change in place passes no validator, but the next load does. It must not fail then.
-            self._converter.load(terms[0])
+            self._converter.load(term)
         return data
 
 
@@ -77,17 +74,20 @@ def _join(fields: Fields) -> dict[Any, Any]:
     return record | {UNSET: flags} if any(flags) else record
 
 
-def encode_limited(dump: Callable[[], Any], remedy: str) -> bytes:
-    """Return the bytes for the term that ``dump`` returns. Equal sets give equal bytes."""
+@contextmanager
+def limited(remedy: str) -> Iterator[None]:
+    """Explain the error for a value that exceeds `LIMITS`."""
     try:
-        term = within_limits(_LIMITS, dump)
-        data = encode(term, limits=_LIMITS)
+        yield
     except EncodeError as error:
         raise ConversionError(
             f"it cannot be stored in {MAX_BYTES // 1024} KiB ({error}): {remedy}"
         ) from None
-    if len(data) > MAX_BYTES:
-        raise ConversionError(f"it has {len(data)} bytes, and the limit is {MAX_BYTES}: {remedy}")
+
+
+def encode_stably(term: Any) -> bytes:
+    """Encode a term within `LIMITS`. Equal sets give equal bytes."""
+    data = encode(term, limits=LIMITS)
     # The order of a set differs between processes, so each new owner's first read would be a write.
     return encode(_sort_sets(term)) if MAP_SET.wire in data else data
 

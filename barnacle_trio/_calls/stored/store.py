@@ -104,6 +104,7 @@ class Store:
         for link in self._links:
             link.store_id = self.id
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             for lane in (self.loads, self.saves, self.postponements, self.chores):

@@ -15,7 +15,7 @@ from barnacle_trio._calls.remote.function import Definition
 from barnacle_trio._calls.remote.protocol import PLANNED
 from barnacle_trio._calls.shards.holders import TRANSACTION, Holder
 from barnacle_trio._calls.shards.protocol import KEY_CHANGED, MAX_CAUSE_CHARS, STORE_UNAVAILABLE
-from barnacle_trio._calls.shards.steps import AGAIN, RUN, Lost, OnOutcome, Uncounted
+from barnacle_trio._calls.shards.steps import Lost, Next, OnOutcome, Outcome, Uncounted
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio._execution.failure import Failure
 from barnacle_trio.etf import DecodeError, decode, encode
@@ -41,9 +41,11 @@ class Keys(Protocol):
 class Transaction:
     """The `Steps` of a call for a stored key."""
 
+    # These exist from `begin` on, because a call's shard may not be here before.
     _tenure: object
     _key: bytes
     _on_outcome: OnOutcome
+    _outcome: Payload | Failure  # The function's, from `end` until the database has agreed.
 
     def __init__(
         self,
@@ -66,8 +68,7 @@ class Transaction:
 
         self._version = NO_ROW
         self._is_loaded = False  # Otherwise, the version comes from the cache.
-        self._due: DueCall | None = None  # The planned call that this is.
-        self._outcome: Any = None  # The function's, until the database has agreed.
+        self._planned: DueCall | None = None  # The planned call that this is.
         self._is_waiting = False
 
     @property
@@ -76,6 +77,10 @@ class Transaction:
             return None
         problem = self._store.problem
         return "the database" if problem is None else f"the database ({problem.text})"
+
+    @property
+    def has_unreadable_state(self) -> bool:
+        return self.draft.is_unreadable
 
     def _query(self, due_by: float | None = None) -> Query:
         receipt_id = None if self._receipt is None else self._receipt.id
@@ -112,26 +117,26 @@ class Transaction:
         if row.receipt is not None:
             self._replay(row.receipt)
         elif PLANNED in self._request:
-            self._become(row.due)
+            self._take_planned_call(row.due)
         else:
-            self._finish(RUN)
+            self._finish(Next.RUN)
 
-    def _become(self, due: DueCall | None) -> None:
+    def _take_planned_call(self, due: DueCall | None) -> None:
         """Take the arguments of the key's next planned call, if it is one of this function.
 
         The result of a planned call is the name of the function to call next, or None.
         """
         if due is None or due.function != self._function:
-            self._finish(Uncounted(encode(due and due.function)))
+            self._finish(Uncounted(encode(None if due is None else due.function)))
             return
         try:
             self._request.update(decode(due.arguments))
         except (DecodeError, TypeError, ValueError) as error:
             self._finish(Failure.capture(ConversionError(f"the arguments are damaged: {error}")))
         else:
-            self._due = due
+            self._planned = due
             self.draft.ended.append(due.id)
-            self._finish(RUN)
+            self._finish(Next.RUN)
 
     def _replay(self, data: bytes) -> None:
         assert self._receipt is not None  # noqa: S101 - only such a query finds one
@@ -186,8 +191,12 @@ class Transaction:
             return None
         change = self._unchanged()
         if is_changed:
-            effects = (draft.ends_timers, draft.ended, list(draft.plans.values()))
-            change = Change(*change[:4], draft.encoded, None, None, 0.0, *effects)
+            change = change._replace(
+                state=draft.encoded,
+                ends_timers=draft.ends_timers,
+                ended=draft.ended,
+                plans=list(draft.plans.values()),
+            )
         if receipt is None:
             return change
         return change._replace(
@@ -212,10 +221,10 @@ class Transaction:
         else:
             self._remember(change.new, change.state)
             self._keys.on_saved(change)
-            if self._due is None:
+            if self._planned is None:
                 self._finish(self._outcome)
             else:
-                self._finish(encode(self._function if self._due.has_more else None))
+                self._finish(encode(self._function if self._planned.has_more else None))
 
     def _remember(self, version: int, state: bytes | None) -> None:
         # A row without state expires, so its version can change although no call has saved.
@@ -230,13 +239,13 @@ class Transaction:
         self._store.cache.drop((self._keys.name, self._key))
         # The last save of a crashed owner can arrive after its successor's load. That is the same
         # crash, so it must not cost a call that has already been retried another of its retries.
-        self._finish(AGAIN if self._is_repeat else Lost(KEY_CHANGED))
+        self._finish(Next.AGAIN if self._is_repeat else Lost(KEY_CHANGED))
 
     def _fail(self, error: StoreError) -> None:
         self._store.cache.drop((self._keys.name, self._key))
         text = f"{self._store.database.label}: {error}"
         self._finish(Lost((STORE_UNAVAILABLE, text[:MAX_CAUSE_CHARS])))
 
-    def _finish(self, outcome: Any) -> None:
+    def _finish(self, outcome: Outcome) -> None:
         self._is_waiting = False
         self._on_outcome(outcome)

@@ -30,6 +30,7 @@ class Upkeep:
     def look_now(self) -> None:
         self._is_wanted.set()
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         subscribers = self._store.database.subscribers
         subscribers[self.look_now] = None

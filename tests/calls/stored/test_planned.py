@@ -167,6 +167,20 @@ async def test_failing_call_is_postponed_with_those_behind_it_and_never_dropped(
     await until_state(node, logs, "log", ["first", "bad", "last"])
 
 
+async def test_key_that_moves_to_a_slow_clock_keeps_its_order(cluster, store):
+    planner = await cluster.worker("planner", report, remind)
+    await planner.run(report, "acme", "log", ["first", "second"])
+    await planner.run(remind, "log", 3600, "timer")
+    await cluster.stop(planner)
+    # That is how the rows look if the planner's clock was ahead, and the timer is due by it.
+    await store.execute("UPDATE barnacle_planned SET planned_at = planned_at + 3600")
+
+    slow = await cluster.worker("slow", *LOGS, report)
+    await slow.run(report, "acme", "log", ["third"])
+    await until_state(slow, logs, "log", ["first", "second", "third"])
+    assert await store.execute("SELECT count(*) FROM barnacle_planned") == [(1,)]
+
+
 # -- with a mock clock -----------------------------------------------------------------------------
 
 

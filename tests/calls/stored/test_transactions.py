@@ -1,11 +1,20 @@
 """Each call for a stored key is a transaction."""
 
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 import pytest
 import trio
 
-from barnacle_trio import ConversionError, ProcessDown, RemoteError, Stored, current_node, remote
+from barnacle_trio import (
+    ConversionError,
+    ProcessDown,
+    RemoteError,
+    Shards,
+    Stored,
+    current_node,
+    remote,
+)
 from tests.calls.stored.bank import (
     BANK,
     TooPoor,
@@ -275,7 +284,7 @@ async def test_nested_write_through_a_batch_fails(memory_cluster, autojump_clock
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
-async def test_task_that_outlives_a_transaction_may_write_but_not_use_its_state(
+async def test_task_that_outlives_a_transaction_can_change_nothing(
     memory_cluster, autojump_clock, is_direct
 ):
     done = trio.Event()
@@ -284,7 +293,8 @@ async def test_task_that_outlives_a_transaction_may_write_but_not_use_its_state(
         await trio.sleep(1)
         with pytest.raises(RuntimeError, match="only during a call"):
             wallets["acme"] = 99
-        await node.run(credit, "other", 1)
+        with pytest.raises(RemoteError, match="call_soon"):
+            await node.run(credit, "other", 1)
         done.set()
 
     @remote
@@ -298,7 +308,37 @@ async def test_task_that_outlives_a_transaction_may_write_but_not_use_its_state(
     node = await memory_cluster.worker("worker", *BANK, start, spawn)
     await node.run(spawn, "acme")
     await done.wait()
-    assert [await node.run(balance, owner) for owner in ("acme", "other")] == [None, 1]
+    assert [await node.run(balance, owner) for owner in ("acme", "other")] == [None, None]
+
+
+async def test_task_of_a_key_that_a_transaction_has_opened_may_write(
+    memory_cluster, autojump_clock
+):
+    meters, flushed = Shards("meters", str), trio.Event()
+
+    async def flush(node):
+        await trio.sleep(1)
+        await node.run(credit, "other", 1)
+        flushed.set()
+
+    @asynccontextmanager
+    async def open_meter(meter):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(flush, current_node())
+            yield
+
+    @remote(shards=meters)
+    async def tick(meter: str) -> None:
+        pass
+
+    @remote(shards=wallets)
+    async def pay(owner: str) -> None:
+        await current_node().run(tick, "meter")
+
+    node = await memory_cluster.worker("worker", *BANK, pay, tick, meters.implement(open_meter))
+    await node.run(pay, "acme")
+    await flushed.wait()
+    assert await node.run(balance, "other") == 1
 
 
 async def test_other_key_is_refused(memory_cluster, autojump_clock):

@@ -1,4 +1,7 @@
-"""What the store needs from a database, and the values that they exchange."""
+"""What the store needs from a database, and the values that they exchange.
+
+The statements take the fields of `Query`, `Plan` and `Change` by position, so their order matters.
+"""
 
 import math
 import time
