@@ -65,9 +65,14 @@ def _dump(value: Any) -> tuple[int, bytes | None]:
         oid, _, dump = _TYPES[type(value)]
         return oid, dump(value)
 
-    oid, array_oid, dump = _TYPES[value.kind]
-    parts = [_ARRAY_HEADER.pack(1, 0, oid, len(value.items), 1)]
-    for item in value.items:
+    kind, items = value
+    oid, array_oid, dump = _TYPES[kind]
+    header = _ARRAY_HEADER.pack(1, 0, oid, len(items), 1)
+    if not items:  # Most arrays of a save are empty.
+        return array_oid, header
+
+    parts = [header]
+    for item in items:
         if item is None:
             parts.append(_NULL)
         else:

@@ -219,7 +219,7 @@ class PostgresConnection:
         """Send a request, and return its last result, or raise its error."""
         results: list[PGresult] = []
         try:
-            with trio.fail_after(seconds):
+            with trio.move_on_after(seconds) as timeout:
                 send()
                 await self._flush()
                 while (result := await self._next_result()) is not None:
@@ -227,10 +227,9 @@ class PostgresConnection:
         except Error as error:
             if not any(map(_has_failed, results)):  # Otherwise, the server has given its reason.
                 raise self._connection_lost_error(error) from None
-        except trio.TooSlowError:
-            raise PostgresError(
-                f"the server did not respond to a statement within {seconds:g} s"
-            ) from None
+
+        if timeout.cancelled_caught:
+            raise PostgresError(f"the server did not respond to a statement within {seconds:g} s")
 
         if (failed := next(filter(_has_failed, results), None)) is not None:
             raise _error_from_result(failed)

@@ -7,7 +7,8 @@ a pooler may give each statement to another session.
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
-from itertools import accumulate
+from itertools import accumulate, repeat
+from operator import attrgetter
 from typing import Any
 
 from barnacle_trio._postgres import binary
@@ -37,6 +38,14 @@ STATEMENT_TIMEOUT = 10.0  # seconds
 
 _SQLSTATE_ROLLBACK = b"40"  # The class of deadlocks and serialization failures.
 _CREATION_LOCK = 0x6261726E61636C65  # "barnacle"
+
+# The default compression would take most of the time of a large state's save.
+_PREFER_LZ4 = """
+    BEGIN
+        EXECUTE 'ALTER TABLE barnacle_states ALTER state SET COMPRESSION lz4';
+    EXCEPTION WHEN feature_not_supported OR syntax_error THEN NULL;
+    END;
+"""
 
 _SEARCH = """
     SELECT due, number, key, function FROM barnacle_planned
@@ -86,7 +95,8 @@ def _translating_errors() -> Iterator[None]:
 
 def _columns(rows: Sequence[Sequence[Any]], types: Sequence[type]) -> list[Array]:
     """Return an array for each of the first fields of some rows."""
-    return [Array(kind, [row[index] for row in rows]) for index, kind in enumerate(types)]
+    columns = zip(*rows, strict=True) if rows else repeat(())
+    return [Array(kind, column) for kind, column in zip(types, columns, strict=False)]
 
 
 class _Connection(Connection):
@@ -120,7 +130,7 @@ class _Connection(Connection):
             DO $create$ BEGIN
                 PERFORM FROM pg_tables
                 WHERE tablename = 'barnacle_store' AND schemaname = ANY (current_schemas(false));
-                IF NOT FOUND THEN {tables} {FUNCTIONS} END IF;
+                IF NOT FOUND THEN {tables} {_PREFER_LZ4} {FUNCTIONS} END IF;
             END $create$
         """  # noqa: S608 - only constants become SQL text
         with _translating_errors():
@@ -134,14 +144,16 @@ class _Connection(Connection):
         return list(map(Row.from_columns, rows))
 
     async def save(self, changes: Sequence[Change]) -> list[bool]:
+        # All workers lock their keys in one order, so that their batches cannot deadlock.
+        ordered = sorted(changes, key=attrgetter("name", "key"))
         rows = await self._call(
             "barnacle_save",
             self.store_id,
-            *_columns(changes, _CHANGE_TYPES),
-            Array(int, list(accumulate(len(change.ended) for change in changes))),
-            Array(int, list(accumulate(len(change.plans) for change in changes))),
-            Array(bytes, [call_id for change in changes for call_id in change.ended]),
-            *_columns([plan for change in changes for plan in change.plans], _PLAN_TYPES),
+            *_columns(ordered, _CHANGE_TYPES),
+            Array(int, list(accumulate(len(change.ended) for change in ordered))),
+            Array(int, list(accumulate(len(change.plans) for change in ordered))),
+            Array(bytes, [call_id for change in ordered for call_id in change.ended]),
+            *_columns([plan for change in ordered for plan in change.plans], _PLAN_TYPES),
         )
         saved = {version for (version,) in rows}
         return [change.new in saved for change in changes]

@@ -64,15 +64,11 @@ CREATE FUNCTION barnacle_save(
     plan_arguments bytea[]
 ) RETURNS SETOF bigint LANGUAGE plpgsql {_SETTINGS} AS $$
 DECLARE
-    i integer;
     expiry float8;
     is_saved boolean;
 BEGIN
     PERFORM barnacle_check(store);
-    -- All workers lock their keys in one order, so that their batches cannot deadlock.
-    FOR i IN SELECT c.n FROM unnest(names, keys) WITH ORDINALITY AS c (name, key, n)
-        ORDER BY c.name, c.key, c.n
-    LOOP
+    FOR i IN 1 .. cardinality(keys) LOOP
         expiry := CASE WHEN states[i] IS NULL THEN barnacle_now() + {EMPTY_ROW_LIFETIME} END;
         is_saved := receipt_ids[i] IS NULL;
         IF NOT is_saved THEN
