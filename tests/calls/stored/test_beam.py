@@ -105,7 +105,7 @@ async def test_elixir_repeats_and_losses(bank, elixir, sqlite_store, monkeypatch
               assert run.(:deposit, [key, 5], idempotency_key: "pay") == {{:ok, 5}}
             end
             assert {{:error, error}} = run.(:deposit, [key, 6], idempotency_key: "pay")
-            assert error.message =~ "already used"
+            assert error.message =~ "other arguments"
             assert_raise ArgumentError, ~r/a non-empty string/, fn ->
               run.(:deposit, [key, 5], idempotency_key: "")
             end
