@@ -68,8 +68,8 @@ def _dump(value: Any) -> tuple[int, bytes | None]:
     kind, items = value
     oid, array_oid, dump = _TYPES[kind]
     header = _ARRAY_HEADER.pack(1, 0, oid, len(items), 1)
-    if not items:  # Most arrays of a save are empty.
-        return array_oid, header
+    if items.count(None) == len(items):  # Most arrays of a save are empty, or all NULL.
+        return array_oid, header + _NULL * len(items)
 
     parts = [header]
     for item in items:

@@ -64,7 +64,10 @@ class Lane[Item, Answer]:
     def submit(
         self, item: Item, on_answer: Callable[[Answer | StoreError], None], size: int = 0
     ) -> None:
-        """Have ``on_answer`` called later, from another task. A request cannot be withdrawn."""
+        """Have ``on_answer`` called later, in the lane's task, so it must not raise.
+
+        A request cannot be withdrawn.
+        """
         deadline = self._clock.current_time() + TIMEOUT
         self._requests.append(_Request(item, size, deadline, on_answer))
         if self._idle_tasks:
