@@ -71,12 +71,12 @@ type Watch = tuple[Auction | None, AsyncIterator[Auction | None]]
 
 async def open_watch(node: Client, auction: Name) -> AsyncIterator[Watch]:  # noqa: ASYNC900
     """Yield the first state, and the later ones. FastAPI closes this when the reader leaves."""
-    async with node.stream(auctions.watch, auction) as states:
-        async with asyncio.timeout(TIMEOUT):
-            first = await anext(states)
+    async with asyncio.timeout(TIMEOUT) as timeout, node.stream(auctions.watch, auction) as states:
+        first = await anext(states)
+        timeout.reschedule(None)  # The next bid may take any time.
         if first is None:
             raise NoSuchAuction(auction)
-        yield first, states  # noqa: ASYNC119
+        yield first, states  # noqa: ASYNC101, ASYNC119
 
 
 @app.get("/auctions/{auction}/bids", response_class=EventSourceResponse)
