@@ -42,17 +42,24 @@ CREATE FUNCTION barnacle_load(
 ) LANGUAGE plpgsql STABLE {_SETTINGS} AS $$
 BEGIN
     PERFORM barnacle_check(store);
-    FOR i IN 1 .. cardinality(keys) LOOP
-        IF times[i] IS NULL AND receipt_ids[i] IS NULL THEN
+    IF num_nonnulls(VARIADIC receipt_ids) + num_nonnulls(VARIADIC times) = 0 THEN
+        FOR i IN 1 .. cardinality(keys) LOOP
             SELECT s.version, CASE WHEN s.version <> versions[i] THEN s.state END
             INTO version, state
             FROM barnacle_states s WHERE s.name = names[i] AND s.key = keys[i];
             RETURN NEXT;
-        ELSE
-            RETURN QUERY
-            {statements.load("names[i]", "keys[i]", "versions[i]", "receipt_ids[i]", "times[i]")};
-        END IF;
-    END LOOP;
+        END LOOP;
+    ELSE
+        -- Starting this query takes longer than running it, so a batch starts it only once.
+        -- OFFSET keeps the planner from joining the batch with whole tables.
+        RETURN QUERY SELECT answer.*
+        FROM unnest(names, keys, versions, receipt_ids, times)
+            WITH ORDINALITY AS q (name, key, known, receipt_id, due_by, n),
+            LATERAL (
+                {statements.load("q.name", "q.key", "q.known", "q.receipt_id", "q.due_by")} OFFSET 0
+            ) AS answer
+        ORDER BY q.n;
+    END IF;
 END $$;
 
 CREATE FUNCTION barnacle_save(
