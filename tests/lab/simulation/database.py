@@ -2,11 +2,12 @@
 
 import logging
 import random
+from collections import defaultdict
 from functools import partial
 
 import trio
 
-from barnacle_trio._calls.stored.databases.interface import Collision, Database, StoreError
+from barnacle_trio._calls.stored.databases.interface import NO_ROW, Collision, Database, StoreError
 from barnacle_trio._calls.stored.databases.memory import MemoryDatabase
 
 logger = logging.getLogger("lab")
@@ -32,6 +33,7 @@ class DatabaseServer:
         self._nursery = nursery
         self._memory = MemoryDatabase()
         self._connection = None
+        self._waiting_creations = defaultdict(list)  # the cancel scopes of their delays, by key
 
     async def connect(self):
         """Return a connection without faults."""
@@ -46,10 +48,12 @@ class DatabaseServer:
         sender, receiver = trio.open_memory_channel(1)
 
         async def execute():
-            await trio.sleep(delay)
+            changes = arguments[0] if method == "save" else ()
+            await self._delay(changes, delay)
             result = await getattr(await self.connect(), method)(*arguments)
             if method == "save":
-                keys = [(change.name, change.key) for change in arguments[0]]
+                self._release_creations(changes)
+                keys = [(change.name, change.key) for change in changes]
                 logger.debug("the database answers %s to the saves of %s", result, keys)
                 self.saves_in_flight -= 1
             sender.send_nowait(result)
@@ -57,6 +61,23 @@ class DatabaseServer:
         self.saves_in_flight += method == "save"
         self._nursery.start_soon(execute)
         return receiver
+
+    async def _delay(self, changes, seconds):
+        with trio.move_on_after(seconds) as scope:
+            for change in filter(_is_creation, changes):
+                self._waiting_creations[change.name, change.key].append(scope)
+            await trio.sleep_forever()
+
+    def _release_creations(self, changes):
+        """Let a late creation arrive at the worst time, which is just after a deletion."""
+        for change in changes:
+            if change.ends_timers:
+                for scope in self._waiting_creations.pop((change.name, change.key), ()):
+                    scope.cancel()
+
+
+def _is_creation(change):
+    return change.old == NO_ROW
 
 
 class FaultyDatabase(Database):
@@ -92,6 +113,8 @@ class FaultyDatabase(Database):
         while self.fault == "silence":
             await self._fault_ended.wait()
         fault = self.fault if self.fault == "refusals" or random.random() < 0.4 else None
+        if method == "save" and any(map(_is_creation, arguments[0])) and random.random() < 0.3:
+            fault = fault or "late copies"  # Creations are too rare to meet that fault by chance.
         if fault == "refusals":
             await trio.sleep(LATENCY)
             raise StoreError("connection refused")
