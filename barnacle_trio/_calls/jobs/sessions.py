@@ -129,7 +129,7 @@ class Sessions:
         self.endpoint.demonitor(session.monitor)
         self.scheduler.close(session.reservation)
 
-        for request in session.requests.values():
+        for request in tuple(session.requests.values()):  # Cancelling one may give others back.
             self.cancel(request)
         session.requests.clear()
 
