@@ -15,10 +15,10 @@ from .declaration import Stored
 from .store import Store
 
 MAX_WATCHERS = 10_000  # of one `Stored` on one worker
-# Seconds between two states of a key, for each of its watchers. Sending one takes a fraction of
-# that, so a popular key that changes all the time leaves most of the worker to the others.
-PAUSE_PER_WATCHER = 0.0005
-MAX_UNPAUSED_WATCHERS = 10  # A test with a few may have a clock that stands still.
+# A key's new state goes to its watchers in groups, with a pause of so many seconds after each.
+# Sending it takes a fraction of that, so a popular key neither blocks the worker nor fills it.
+GROUP_SIZE = 10
+GROUP_PAUSE = 0.01
 RETRY_DELAY = 1.0
 SCAN_ROWS = 100  # With the largest states, a page has 25 MiB.
 
@@ -35,7 +35,8 @@ class _Watched:
         self.data: bytes | None = None
         self.state: Any = None  # or the `ConversionError` for `data`
         self.is_stale = trio.Event()
-        self.changed = trio.Event()
+        self.changes = 0
+        self.waiting = trio.lowlevel.ParkingLot()  # for the next change
         self.next_load = trio.Event()  # Set after the first load that has yet to begin.
         self.scope = trio.CancelScope()
 
@@ -81,11 +82,12 @@ class Watchers:
             watched.refresh()
             await watched.next_load.wait()
             while True:
-                changed = watched.changed
+                seen = watched.changes
                 if isinstance(watched.state, ConversionError):
                     raise ConversionError(str(watched.state))
                 yield watched.state  # noqa: ASYNC119 - see above
-                await changed.wait()
+                while watched.changes == seen:
+                    await watched.waiting.park()
         finally:
             watched.watchers -= 1
             self.count -= 1
@@ -102,8 +104,10 @@ class Watchers:
                 watched.is_stale, watched.next_load = trio.Event(), trio.Event()
                 has_changed = await self._load(key, encoded, watched)
                 loaded.set()
-                if has_changed and watched.watchers > MAX_UNPAUSED_WATCHERS:
-                    await trio.sleep(PAUSE_PER_WATCHER * watched.watchers)
+                for _ in range(0, len(watched.waiting) if has_changed else 0, GROUP_SIZE):
+                    watched.waiting.unpark(count=GROUP_SIZE)
+                    if watched.watchers > GROUP_SIZE:  # A test's clock may stand still.
+                        await trio.sleep(GROUP_PAUSE)
 
     async def _load(self, key: Any, encoded: bytes, watched: _Watched) -> bool:
         while True:
@@ -123,8 +127,7 @@ class Watchers:
             watched.state = None if row.state is None else self._decode(key, row.state)
         except ConversionError as error:
             watched.state = error.with_traceback(None)
-        watched.changed.set()
-        watched.changed = trio.Event()
+        watched.changes += 1
         return True
 
     def _decode(self, key: Any, data: bytes) -> Any:
