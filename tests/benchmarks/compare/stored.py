@@ -396,6 +396,9 @@ async def print_large_stores(bench):
         f"{rows:,} keys": await bench.open_cluster("many_keys", fill=FILL_KEYS),
         f"{rows:,} future timers": await bench.open_cluster("many_timers", fill=FILL_TIMERS),
     }
+    for cluster in clusters.values():  # After a checkpoint, a page's first change costs more.
+        await bench.warm_up(cluster.caller(ours.write), cluster.caller(ours.read))
+
     goals = dict.fromkeys(list(clusters)[1:], "1.2")
     for title, function, callers in (
         ("A write, with one caller", ours.write, 1),
