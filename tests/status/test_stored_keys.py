@@ -16,8 +16,9 @@ from barnacle_trio import (
     open_barnacle,
     remote,
 )
-from barnacle_trio._calls.stored.databases import memory, statements
+from barnacle_trio._calls.stored.databases import statements
 from barnacle_trio._calls.stored.databases.interface import Backlog, StoreError
+from barnacle_trio._calls.stored.databases.memory_connection import SharedConnection
 from barnacle_trio._calls.table.render import add_to_snapshot
 from barnacle_trio._node.node import runtime_of
 from barnacle_trio._status.render import MessageRates, page_snapshot, render_text
@@ -64,7 +65,7 @@ class Faults:
     def __init__(self, monkeypatch):
         self.delay = 0.0
         self.error = None
-        run = memory._SharedConnection._run
+        run = SharedConnection._run
 
         async def run_badly(connection, *args):
             await trio.sleep(self.delay)
@@ -72,7 +73,7 @@ class Faults:
                 raise StoreError(self.error)
             return await run(connection, *args)
 
-        monkeypatch.setattr(memory._SharedConnection, "_run", run_badly)
+        monkeypatch.setattr(SharedConnection, "_run", run_badly)
 
 
 @pytest.fixture

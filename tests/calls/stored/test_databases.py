@@ -10,7 +10,7 @@ import trio
 
 from barnacle_trio import ProcessDown, remote
 from barnacle_trio._calls.stored import cache, lane, upkeep
-from barnacle_trio._calls.stored.databases import memory, statements
+from barnacle_trio._calls.stored.databases import statements
 from barnacle_trio._calls.stored.databases.interface import (
     DAY,
     NO_ROW,
@@ -19,6 +19,7 @@ from barnacle_trio._calls.stored.databases.interface import (
     Query,
     StoreError,
 )
+from barnacle_trio._calls.stored.databases.memory_connection import SharedConnection
 from barnacle_trio._calls.stored.databases.urls import parse_store
 from barnacle_trio._node.node import runtime_of
 from tests.calls.stored.bank import BANK, balance, close, credit, deposit, wallets
@@ -129,7 +130,7 @@ class Faults:
         self.silent_until = 0.0
         self.reply_delay = 0.0
         self.lost_replies = 0
-        run, save = memory._SharedConnection._run, memory._SharedConnection.save
+        run, save = SharedConnection._run, SharedConnection.save
 
         async def run_late(connection, *args):
             with trio.move_on_after(10) as scope:  # as PostgreSQL's statements do
@@ -146,8 +147,8 @@ class Faults:
                 raise StoreError("the connection was lost")
             return saved
 
-        monkeypatch.setattr(memory._SharedConnection, "_run", run_late)
-        monkeypatch.setattr(memory._SharedConnection, "save", reply_late)
+        monkeypatch.setattr(SharedConnection, "_run", run_late)
+        monkeypatch.setattr(SharedConnection, "save", reply_late)
 
     def silence(self, seconds):
         self.silent_until = trio.current_time() + seconds

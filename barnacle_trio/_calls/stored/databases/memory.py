@@ -2,16 +2,11 @@
 
 import math
 import time
-import uuid
-import weakref
-from collections.abc import Callable, Sequence
-from typing import Any
 
 import trio
 
 from . import statements
-from .interface import Change, Connection, Database, Value
-from .sqlite import SqliteConnection, open_handle
+from .interface import Connection, Database
 
 
 class _Clock:
@@ -38,7 +33,7 @@ class MemoryDatabase(Database):
     def __init__(self) -> None:
         super().__init__()
         self._clock = _Clock()
-        self._connection: _SharedConnection | None = None  # Most networks never need it.
+        self._connection: Connection | None = None  # Most networks never need it.
 
     def now(self) -> float:
         return self._clock.now()
@@ -55,10 +50,9 @@ class MemoryDatabase(Database):
         await trio.lowlevel.checkpoint()
         self._clock.follow_current_run()
         if self._connection is None:
-            handle = open_handle("file::memory:", self._clock.now)
-            self._connection = _SharedConnection(handle, self.subscribers)
-            weakref.finalize(self._connection, handle.close)
-            self._connection.create_now(uuid.uuid7().bytes)
+            from .memory_connection import SharedConnection  # Python may be built without SQLite.
+
+            self._connection = SharedConnection(self._clock.now, self.subscribers)
         return self._connection
 
     async def wait_until_idle(self) -> None:
@@ -73,31 +67,3 @@ class MemoryDatabase(Database):
                 await changed.wait()
             finally:
                 del self.subscribers[changed.set]
-
-
-class _SharedConnection(SqliteConnection):
-    """All nodes use this one. Nothing interrupts a statement, so they cannot get in its way."""
-
-    def __init__(self, handle: Any, subscribers: dict[Callable[[], None], None]) -> None:
-        super().__init__(handle)
-        self._subscribers = subscribers
-
-    def close(self) -> None:
-        pass
-
-    async def query(self, statement: str, *values: Value) -> list[tuple[Any, ...]]:
-        await trio.lowlevel.checkpoint()
-        changes = self._handle.total_changes
-        rows = await super().query(statement, *values)
-        if self._handle.total_changes != changes:
-            self._report_change()
-        return rows
-
-    async def save(self, changes: Sequence[Change]) -> list[bool]:
-        saved = await super().save(changes)
-        self._report_change()
-        return saved
-
-    def _report_change(self) -> None:
-        for subscriber in tuple(self._subscribers):
-            subscriber()
