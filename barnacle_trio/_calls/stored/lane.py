@@ -98,7 +98,7 @@ class Lane[Item, Answer]:
     @trio.lowlevel.enable_ki_protection
     async def _send_batches(self) -> NoReturn:
         failures = 0
-        while True:
+        while True:  # noqa: ASYNC913 - each attempt waits for the database
             if not self._requests:
                 failures = 0
                 await self._idle_tasks.park()

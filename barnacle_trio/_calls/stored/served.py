@@ -84,7 +84,7 @@ class ServedKeys:
             with suppress(trio.ClosedResourceError):  # The node is leaving.
                 await server.serve([scan])
 
-        while True:
+        while True:  # noqa: ASYNC913 - leaving the nursery is a checkpoint
             while grants.obstacle is not None:
                 await grants.changed.wait()
             async with trio.open_nursery() as nursery:
