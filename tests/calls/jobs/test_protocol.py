@@ -223,7 +223,7 @@ async def test_submitter_survives_exit_signal(autojump_clock, single_node):
 
         await peer.receive("open")
         _grant, [(number, _argument, metadata)], _demand = await peer.receive("run")
-        assert metadata == {Atom("alone"): True}
+        assert metadata == {Atom("alone"): True, Atom("repeated"): True}
         await peer.send("results", [(number, OK, encode(2), {})], 1)
 
 
