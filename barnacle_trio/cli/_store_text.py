@@ -26,7 +26,7 @@ def encode_key(text: str) -> list[bytes]:
     """Return each key that a text can stand for: ``7`` may be a number, a string or an atom."""
     value = parse_value(text)
     terms = [*islice(_meanings(value), MAX_MEANINGS), *_meanings(text)]
-    keys = {}
+    keys: dict[bytes, None] = {}
     for term in terms:
         with suppress(EncodeError):
             keys[canonical(term)] = None

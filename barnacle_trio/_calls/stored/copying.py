@@ -167,7 +167,7 @@ async def _copy_rows(
 ) -> None:
     async with connect(source) as reader, connect(target) as writer:
         with naming(source):
-            total = sum([(await reader.query(table.count()))[0][0] for table in TABLES])
+            total = sum([(await reader.query(table.count_rows()))[0][0] for table in TABLES])
         copied = 0
         on_progress(copied, total)
 

@@ -55,7 +55,7 @@ class Table(NamedTuple):
     key_length: int
     payload: str
 
-    def count(self) -> str:
+    def count_rows(self) -> str:
         return f"SELECT count(*) FROM {self.name}"
 
     def any_row(self) -> str:
