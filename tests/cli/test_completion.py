@@ -70,7 +70,7 @@ async def test_completion_in_shell(name, tmp_path):
             ("run epmd:a@h --fallback gos", "run", "epmd:a@h", "--fallback", "gossip"),
             ("run ep\ta@h,sh\t127", "run", "epmd:a@h,shop@127.0.0.1"),
             ("sto\tpla", "store", "planned"),
-            ("store drop --sto", "store", "drop", "--store"),
+            ("store drop id --sto", "store", "drop", "id", "--store"),
             ("help erl", "help", "erlang-hosts"),
             ("ping --cookie-file my\\ c", "ping", "--cookie-file", "my cookie"),
             ("ping --cookie-file a", "ping", "--cookie-file", "a$b"),
