@@ -23,7 +23,7 @@ MAX_ARGUMENT_CHARS = 200
 
 
 def encode_key(text: str) -> list[bytes]:
-    """Return each key that a text can stand for: ``7`` may be a number, a string or an atom."""
+    """Return each key that a string can stand for: ``7`` may be a number, a string or an atom."""
     value = parse_value(text)
     terms = [*islice(_meanings(value), MAX_MEANINGS), *_meanings(text)]
     keys: dict[bytes, None] = {}
@@ -79,7 +79,7 @@ def format_call(call: PlannedCall) -> list[str]:
 
 
 def describe_call(call: PlannedCall) -> str:
-    """Return a text such as ``wallets: deposit("ann", 5)``."""
+    """Return a string such as ``wallets: deposit("ann", 5)``."""
     words = ["?", "..."]
     with suppress(DecodeError, KeyError, TypeError, AttributeError):  # The row may be damaged.
         words[0] = format_term(decode_bare(call.key)[0])

@@ -19,7 +19,7 @@ from .protocol import KEY_MOVED
 
 # Seconds for the calls, and then for the exits, unless the node is leaving with a grace period.
 STEP_TIMEOUT = 10.0
-MAX_PATIENCE = 300.0  # The most seconds for which one attempt of a join holds back new calls.
+MAX_ATTEMPT_SECONDS = 300.0  # for which one attempt of a join holds back new calls
 
 
 class Moving(Protocol):
@@ -56,7 +56,7 @@ class HandOver:
         self._owner = owner
         self._grace_start: float | None = None
         self._nested_admitted_at = -math.inf
-        self._patience = STEP_TIMEOUT
+        self._attempt_seconds = STEP_TIMEOUT
 
     async def run(self) -> bool:
         """Return False if the shard is wanted again, before any key has closed."""
@@ -71,7 +71,7 @@ class HandOver:
                 await self._close_keys()
                 return True
 
-            self._patience = min(2 * self._patience, MAX_PATIENCE)
+            self._attempt_seconds = min(2 * self._attempt_seconds, MAX_ATTEMPT_SECONDS)
             self._shard.serve()
 
     async def _outlast_running_calls(self) -> None:
@@ -120,7 +120,7 @@ class HandOver:
         if grace_deadline == math.inf:
             self._grace_start = None
             start = self._admission.changed_at
-            return start, start + self._patience
+            return start, start + self._attempt_seconds
 
         if self._grace_start is None:
             self._grace_start = trio.current_time()

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from operator import methodcaller
 from typing import NoReturn
 
 import trio
@@ -37,7 +38,7 @@ MAX_ERROR_CHARS = 1000
 
 PAGE_ROWS = 256
 # A search goes on when the calls of a page have ended, or after this time, since some may hang.
-PAGE_PATIENCE = 0.25
+PAGE_TIMEOUT = 0.25
 PAGE_PAUSE = 0.01  # after a page whose keys were all being tried already
 # How many keys may be tried concurrently. Notices get fewer, so that they cannot starve a search.
 MAX_KEYS = 10_000
@@ -108,7 +109,7 @@ class Runner:
         await self._sleep_until(due)
         self.notify(key, function)
 
-    async def _sleep_until(self, due: float) -> None:  # noqa: ASYNC910 - usually it is due
+    async def _sleep_until(self, due: float) -> None:
         while (delay := due - self._store.database.now()) > 0:
             await trio.sleep(min(max(delay, 0.001), HORIZON))
             if delay > 2 * HORIZON:  # The system's clock was set back.
@@ -128,10 +129,8 @@ class Runner:
     async def _search(self, after: tuple[float, int], until: float) -> None:
         while shards := self._get_shards():
             mask = bytes(shard in shards for shard in range(SHARD_COUNT))
-            values = (self._name, after, until, mask, PAGE_ROWS)
-            rows = await self._store.chore_link.attempt(
-                lambda connection: connection.search(*values)  # noqa: B023
-            )
+            search = methodcaller("search", self._name, after, until, mask, PAGE_ROWS)
+            rows = await self._store.chore_link.attempt(search)
 
             started = []
             for due, _number, key, function in rows:
@@ -143,7 +142,7 @@ class Runner:
                 return
 
             after = rows[-1][:2]
-            with trio.move_on_after(PAGE_PATIENCE):
+            with trio.move_on_after(PAGE_TIMEOUT):
                 await trio.sleep(0 if started else PAGE_PAUSE)
                 for attempt in started:
                     await attempt.ended.wait()
