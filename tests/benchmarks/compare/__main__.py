@@ -11,7 +11,7 @@ from tests.benchmarks.compare.workloads import WORKLOADS
 
 GROUPS = tuple(dict.fromkeys(workload.group for workload in WORKLOADS))
 DEFAULT_NAMES = (*GROUPS, "workers", "distance")
-NAMES = (*DEFAULT_NAMES, "cluster", "idle", "features", "shards", "stored")
+NAMES = (*DEFAULT_NAMES, "cluster", "idle", "features", "keys", "shards", "stored", "stored-calls")
 
 
 def parse_arguments():
@@ -51,10 +51,14 @@ def main():
         run_to_end("many_workers.measure_idle", options.workers)
     if "features" in options.names:
         run_to_end("features.main", options.rounds)
+    if "keys" in options.names:
+        run_to_end("keys.main", options.rounds, options.seconds)
     if "shards" in options.names:
         run_to_end("shards.main", options.rounds)
     if "stored" in options.names:
         run_to_end("stored.main", options.rounds, 2 * options.seconds)
+    elif "stored-calls" in options.names:
+        run_to_end("stored.main_for_calls", options.rounds, 2 * options.seconds)
     print(f"\n{perf_counter() - started_at:.0f} s, load {os.getloadavg()[0]:.1f}")
 
 

@@ -16,6 +16,8 @@ from functools import cached_property
 from itertools import repeat
 from time import perf_counter
 
+import trio
+
 from tests.benchmarks.compare.programs import reply
 from tests.benchmarks.compare.values import DISCOUNTED, ORDER, PAYLOAD, check, example, orders
 from tests.benchmarks.compare.workloads import TASKS, THREADS
@@ -133,3 +135,14 @@ class AsyncClient:
         started_at = perf_counter()
         assert sum(await self.items(function, count)) == sum(range(count))
         return (perf_counter() - started_at) / count
+
+
+class OnTrio:
+    """Lets an `AsyncClient` run on Trio instead of asyncio."""
+
+    run_in_thread = staticmethod(trio.to_thread.run_sync)
+
+    async def run_concurrently(self, function, count):
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(function)

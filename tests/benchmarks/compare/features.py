@@ -17,7 +17,7 @@ import trio
 import barnacle_trio
 from barnacle_trio import aio, blocking
 from tests.benchmarks.compare import feature_worker as worker
-from tests.benchmarks.compare.programs import COOKIE, cpu_seconds, read_reply, reply, start
+from tests.benchmarks.compare.programs import COOKIE, ask, cpu_seconds, read_reply, reply, start
 from tests.benchmarks.compare.race import ratio
 from tests.benchmarks.tables import median, print_table
 
@@ -153,11 +153,6 @@ def blocking_client():
 
 
 # -- The measurements ------------------------------------------------------------------------------
-
-
-def ask(client, *request):
-    print(json.dumps(request), file=client.stdin, flush=True)
-    return read_reply(client)
 
 
 def time_feature(client, workers, feature, size, seconds):

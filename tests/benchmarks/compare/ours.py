@@ -13,7 +13,7 @@ import trio
 import barnacle_trio
 from barnacle_trio import aio, blocking, local_epmd, remote
 from barnacle_trio.etf._speed import COMPILED
-from tests.benchmarks.compare.clients import AsyncClient, BlockingClient
+from tests.benchmarks.compare.clients import AsyncClient, BlockingClient, OnTrio
 from tests.benchmarks.compare.programs import COOKIE, HOST, START_TIMEOUT
 from tests.benchmarks.compare.settings import SETTING, start_tracing, with_bare_spans
 from tests.benchmarks.compare.values import (
@@ -162,14 +162,8 @@ class AsyncioClient(AsyncClient):
             return [order.cents async for order in items]
 
 
-class TrioClient(AsyncioClient):
+class TrioClient(OnTrio, AsyncioClient):
     api = barnacle_trio
-    run_in_thread = staticmethod(trio.to_thread.run_sync)
-
-    async def run_concurrently(self, function, count):
-        async with trio.open_nursery() as nursery:
-            for _ in range(count):
-                nursery.start_soon(function)
 
 
 class Client(BlockingClient):

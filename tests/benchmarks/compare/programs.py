@@ -14,6 +14,7 @@ PACKAGE = "tests.benchmarks.compare"
 HOST = "127.0.0.1"
 COOKIE = "a_cookie_for_benchmarks"
 START_TIMEOUT = 120
+POLL_INTERVAL = 0.05
 
 
 def command(function, *arguments):
@@ -53,6 +54,12 @@ def read_reply(process):
     if not line:
         raise RuntimeError(f"{process.args[-2]} has exited")
     return json.loads(line)
+
+
+def ask(process, *request):
+    """Send a method's name and its arguments to a client, and return its reply."""
+    print(json.dumps(request), file=process.stdin, flush=True)
+    return read_reply(process)
 
 
 def wait_for_port(port):

@@ -1,6 +1,5 @@
 """Let the contestants take turns at each workload, and print their times and ratios."""
 
-import json
 import os
 import random
 import re
@@ -14,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter
 
-from tests.benchmarks.compare.programs import cpu_seconds, read_reply, start, with_children
+from tests.benchmarks.compare.programs import ask, cpu_seconds, read_reply, start, with_children
 from tests.benchmarks.compare.settings import environment
 from tests.benchmarks.compare.workloads import CONTESTANTS, SCRIPTS, Workload
 from tests.benchmarks.tables import median, print_table
@@ -50,9 +49,7 @@ class Player:
         """Return the wall seconds and the CPU seconds of one operation."""
         processes = self.processes()
         cpu_before = cpu_seconds(processes)
-        command = [method, function, operations, *arguments]
-        print(json.dumps(command), file=self.client.stdin, flush=True)
-        seconds = read_reply(self.client)
+        seconds = ask(self.client, method, function, operations, *arguments)
         return seconds, (cpu_seconds(processes) - cpu_before) / operations
 
     def run_script(self):
@@ -148,7 +145,7 @@ def print_times(workload, ours, peers):
             cpu_ratio = ratio(entry.cpu_times, peer.cpu_times)
         if fastest:
             fastest_ratio = ratio(entry.wall_times, fastest.wall_times)
-        goal = str(workload.goal or "-")
+        goal = str(workload.own_goals.get(entry.player.name, workload.goal) or "-")
         rows.append((label, *figures(entry), peer_name, wall_ratio, goal, cpu_ratio, fastest_ratio))
 
     rows += [(name, *figures(entry), *[""] * 5) for name, entry in peers.items()]

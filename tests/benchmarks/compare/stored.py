@@ -236,7 +236,7 @@ async def print_calls(bench, cluster, peers):
         ("A read, with one caller", True, 1, None, "0.8"),
         (f"A write, with {CALLERS} callers", False, CALLERS, None, "0.3"),
         (f"A read, with {CALLERS} callers", True, CALLERS, None, "0.25"),
-        (f"A write, with {CALLERS} callers of one key", False, CALLERS, bench.keys[:1], "none"),
+        (f"A write, with {CALLERS} callers of one key", False, CALLERS, bench.keys[:1], "1.1"),
     ):
         times = await bench.take_turns(
             {
@@ -442,16 +442,22 @@ async def print_large_stores(bench):
         await print_latencies(bench, cluster)
 
 
-async def run_all(rounds, seconds, sizes, with_peers):
+async def run_all(rounds, seconds, sizes, with_peers, only_calls):
     async with AsyncExitStack() as stack:
         bench = Bench(stack, rounds, seconds, sizes)
         cluster = await bench.open_cluster("usual")
         await print_calls(bench, cluster, await open_peers(bench, cluster, with_peers))
+        if only_calls:
+            return
         await print_variants(bench, cluster)
         await print_backlogs(bench, cluster)
         await print_watchers(bench, cluster)
         await print_large_stores(bench)
 
 
-def main(rounds, seconds, sizes=(), with_peers=True):
-    asyncio.run(run_all(rounds, seconds, Sizes(*sizes), with_peers))
+def main(rounds, seconds, sizes=(), with_peers=True, only_calls=False):
+    asyncio.run(run_all(rounds, seconds, Sizes(*sizes), with_peers, only_calls))
+
+
+def main_for_calls(rounds, seconds):
+    main(rounds, seconds, only_calls=True)

@@ -1,6 +1,6 @@
 """The contestants, the workloads, and the goal of each."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from tests.benchmarks.compare.programs import COOKIE, HOST
 
@@ -99,6 +99,7 @@ class Workload:
       method: a measurement of `clients`, or ``script``.
       ours: our contestants, each with the peer to which its goal refers.
       goal: the highest acceptable ratio to that peer's wall time; with TLS or tracing, CPU time.
+      own_goals: the goals of the contestants that have another one.
       others: more peers, in case one of them is faster.
       functions: the functions that our contestants call. Peers run their version of the first.
       step: the number of operations in a run is a multiple of this.
@@ -112,6 +113,7 @@ class Workload:
     method: str
     ours: dict[str, str]
     goal: float | None
+    own_goals: dict[str, float] = field(default_factory=dict)
     others: tuple[str, ...] = ()
     functions: tuple[str, ...] = ("plain", "coroutine")
     step: int = 1
@@ -135,6 +137,7 @@ WORKLOADS = [
         "one_by_one",
         ours={"Trio": "gRPC aio", "asyncio": "gRPC aio", "blocking": "gRPC"},
         goal=0.5,
+        own_goals={"blocking": 0.7},
         others=("Pyro5", "FastAPI"),
     ),
     Workload(
@@ -304,7 +307,7 @@ WORKLOADS = [
             f"{TASKS} concurrent callers of {label}, with tracing",
             "in_tasks",
             ours={f"{name}, tracing": f"{name}, bare spans" for name in ("Trio", "asyncio")},
-            goal=1.3,
+            goal=1.2,
             others=("gRPC aio, tracing",),
             functions=(function,),
             step=TASKS,

@@ -20,3 +20,17 @@ def test_benchmark_prints_each_table(capfd):
     assert exit_code == 0, errors
     for title in ("call by key", "kill -9", "deployment", "open keys", "joins", "idle workers"):
         assert title in output
+
+
+@pytest.mark.slow
+@pytest.mark.needs_hosts
+def test_benchmark_of_keys_prints_each_row(capfd):
+    rounds, seconds, many_keys, with_casty = 1, 0.0, 200, False
+    _python, *arguments = command("keys.main", rounds, seconds, many_keys, with_casty)
+
+    exit_code = run_isolated(*arguments)
+
+    output, errors = capfd.readouterr()
+    assert exit_code == 0, errors
+    for row in ("one key", "mixed", "run_many", "a key calls a key", "200 keys", "20 ms"):
+        assert row in output
