@@ -22,7 +22,7 @@ type Fields = dict[Any, tuple[Any, int]]
 
 
 class StateCodec:
-    """Any thread may use it. Both methods raise `ConversionError`, which names the field."""
+    """Any thread may use it. Its methods raise `ConversionError`, which names the field."""
 
     def __init__(self, annotation: Any) -> None:
         self._converter = converter_for(annotation, is_strict=True, for_python=True, for_store=True)
@@ -54,12 +54,16 @@ class StateCodec:
     def encode(self, state: Any, unknown: Fields, stored: bytes | None) -> bytes:
         """Return the bytes for a state. ``stored`` are those that it was loaded from, if any."""
         with limited("split it among several keys"):
-            term = within_limits(LIMITS, self._converter.dump, state)
-            data = encode_stably(_join(_split(term) | unknown) if unknown else term)
+            term, data = self.dump(state, unknown)
         if data != stored:
             # A change in place passes no validator, but the next load does. It must not fail then.
             self._converter.load(term)
         return data
+
+    def dump(self, state: Any, unknown: Fields) -> tuple[Any, bytes]:
+        """Return a state's term, and its bytes, unchecked. This may also raise `EncodeError`."""
+        term = within_limits(LIMITS, self._converter.dump, state)
+        return term, encode_stably(_join(_split(term) | unknown) if unknown else term)
 
 
 def _split(record: dict[Any, Any]) -> Fields:
@@ -80,8 +84,10 @@ def limited(remedy: str) -> Iterator[None]:
     try:
         yield
     except EncodeError as error:
+        # The text for too many bytes refers to `max_message`, which does not change this limit.
+        detail = f" ({error})" if error._counted_bytes is None else ""
         raise ConversionError(
-            f"it cannot be stored in {MAX_BYTES // 1024} KiB ({error}): {remedy}"
+            f"it cannot be stored in {MAX_BYTES // 1024} KiB{detail}: {remedy}"
         ) from None
 
 

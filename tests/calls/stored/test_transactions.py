@@ -212,7 +212,7 @@ async def test_awkward_input_fails_no_other_call(cluster):
         assert await node.run(deposit.options(idempotency_key=owner + "k" * 4096), owner, 1) == 1
 
     async def overfill():
-        with pytest.raises(RemoteError, match=r"carts\['big'\]: .* split it among several keys"):
+        with pytest.raises(RemoteError, match=r"carts\['big'\]: .* 256 KiB: split it among"):
             await node.run(add, "big", "x" * 256 * 1024)
 
     async with trio.open_nursery() as nursery:
