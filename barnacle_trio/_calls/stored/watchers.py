@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
+from operator import methodcaller
 from typing import Any
 
 import trio
@@ -9,8 +10,7 @@ import trio
 from barnacle_trio._calls.shards.keys import describe_key
 from barnacle_trio._conversion.api import ConversionError
 from barnacle_trio.etf import DecodeError
-from .databases import statements
-from .databases.interface import NO_ROW, Connection, Query, StoreError
+from .databases.interface import NO_ROW, Query, StoreError
 from .declaration import Stored
 from .store import Store
 
@@ -20,7 +20,12 @@ MAX_WATCHERS = 10_000  # of one `Stored` on one worker
 GROUP_SIZE = 10
 GROUP_PAUSE = 0.01
 RETRY_DELAY = 1.0
-SCAN_ROWS = 100  # With the largest states, a page has 25 MiB.
+
+# Each page of a scan costs a round trip. The first is small, because its reader may want no more.
+FIRST_PAGE_ROWS = 100
+PAGE_GROWTH = 4
+MAX_PAGE_ROWS = 2000
+MAX_PAGE_BYTES = 8 * 1024 * 1024
 
 
 class _Watched:
@@ -137,15 +142,14 @@ class Watchers:
             raise error._prepend_name(f"{self._stored.name}[{describe_key(key)}]") from None
 
     async def scan(self) -> AsyncIterator[tuple[Any, Any]]:  # noqa: ASYNC900 - executors close it
-        last = b""
-
-        async def read_page(connection: Connection) -> list[tuple[Any, ...]]:
-            rows = await connection.query(statements.STATES, self._stored.name, last, SCAN_ROWS)
-            await connection.check()
-            return rows
-
+        last, max_rows, has_more = b"", FIRST_PAGE_ROWS, True
         first_error: ConversionError | None = None
-        while rows := await self._store.chores.ask(read_page):
+        while has_more:
+            read_page = methodcaller("scan", self._stored.name, last, max_rows, MAX_PAGE_BYTES)
+            rows = await self._store.chores.ask(read_page)
+            has_more = len(rows) == max_rows or sum(len(data) for _, data in rows) >= MAX_PAGE_BYTES
+            max_rows = min(PAGE_GROWTH * len(rows), MAX_PAGE_ROWS)
+
             for last, data in rows:
                 try:
                     key = self._decode_key(last)

@@ -42,6 +42,25 @@ async def count(store, table):
 # -- statements ------------------------------------------------------------------------------------
 
 
+async def test_page_ends_at_either_limit(store):
+    rows = [(bytes([number]), bytes([number]) * 100_000) for number in range(1, 6)]
+    async with connect(store) as connection:
+        await connection.save([Change("wallets", key, NO_ROW, 1, state) for key, state in rows])
+        assert await connection.scan("wallets", b"", 10, 1_000_000) == rows
+        assert await connection.scan("wallets", b"\1", 3, 1_000_000) == rows[1:4]
+        assert await connection.scan("wallets", b"", 10, 200_001) == rows[:3]
+        assert await connection.scan("wallets", b"", 10, 200_000) == rows[:2]
+        assert await connection.scan("wallets", b"", 10, 1) == rows[:1]
+
+
+async def test_empty_page_of_another_store_is_an_error(store):
+    async with connect(store) as connection:
+        assert await connection.scan("wallets", b"", 10, 1000) == []
+        await store.execute("UPDATE barnacle_store SET status = 'moved'")
+        with pytest.raises(StoreError, match="moved, upgraded or replaced"):
+            await connection.scan("wallets", b"", 10, 1000)
+
+
 async def test_late_copy_of_a_creation_is_refused_with_its_plans(store):
     plan = Plan(b"id", "wallets", b"other", 0, False, 0.0, 5.0, "credit", b"arguments")
     creation = Change("wallets", b"key", NO_ROW, 1, b"state", b"id", b"receipt", DAY, plans=[plan])

@@ -13,7 +13,7 @@ from barnacle_trio._calls.stored.databases.sqlite import SqliteConnection
 from barnacle_trio._calls.stored.upkeep import SWEEP_INTERVAL
 
 # On PostgreSQL, each of these is one statement.
-OPERATIONS = ("query", "check", "load", "save", "look")
+OPERATIONS = ("query", "check", "load", "save", "scan", "look")
 IDLE_SECONDS = 120
 
 

@@ -5,7 +5,10 @@ import trio
 
 from barnacle_trio import RemoteError, remote
 from barnacle_trio._calls.stored import watchers
+from barnacle_trio._calls.stored.databases.interface import NO_ROW, Change
+from barnacle_trio._calls.stored.databases.sqlite import SqliteConnection
 from barnacle_trio._node.node import runtime_of
+from barnacle_trio.etf import encode
 from tests.calls.stored.bank import BANK, TooPoor, close, credit, wallets, withdraw
 
 
@@ -90,8 +93,9 @@ async def test_watchers_have_a_limit_and_take_no_slot(memory_cluster, monkeypatc
                 await anext(refused)
 
 
-async def test_scan_reads_all_pages_and_no_deleted_key(cluster, monkeypatch):
-    monkeypatch.setattr(watchers, "SCAN_ROWS", 7)
+@pytest.mark.parametrize("limit", ["FIRST_PAGE_ROWS", "MAX_PAGE_BYTES"])
+async def test_scan_reads_all_pages_and_no_deleted_key(cluster, monkeypatch, limit):
+    monkeypatch.setattr(watchers, limit, 7)
 
     @remote(shards=wallets)
     async def open_wallet(owner: str) -> None:
@@ -104,3 +108,26 @@ async def test_scan_reads_all_pages_and_no_deleted_key(cluster, monkeypatch):
     await caller.run(close, "0")
     async with caller.stream(wallets.scan) as rows:
         assert sorted([row async for row in rows]) == sorted((str(n), n) for n in range(1, 30))
+
+
+@pytest.mark.parametrize(
+    ("key_count", "pages"),
+    [(0, [0]), (99, [99]), (100, [100, 0]), (4200, [100, 400, 1600, 2000, 100])],
+)
+async def test_scan_needs_few_round_trips(memory_cluster, monkeypatch, key_count, pages):
+    scan, sizes = SqliteConnection.scan, []
+
+    async def record_size(*arguments):
+        rows = await scan(*arguments)
+        sizes.append(len(rows))
+        return rows
+
+    monkeypatch.setattr(SqliteConnection, "scan", record_size)
+    node = await memory_cluster.worker("worker", *BANK)
+    connection = await runtime_of(node).stored.store.database.connect()
+    keys = [wallets._keys.locate(str(number))[1] for number in range(key_count)]
+    await connection.save([Change("wallets", key, NO_ROW, 1, encode(5)) for key in keys])
+
+    async with node.stream(wallets.scan) as rows:
+        assert sum([cents async for _owner, cents in rows]) == 5 * key_count
+    assert sizes == pages

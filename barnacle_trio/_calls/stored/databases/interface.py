@@ -136,8 +136,8 @@ class Connection(ABC):
     still take effect.
 
     Attributes:
-      store_id: `check`, `load`, `save` and `look` fail unless the database has this store, in our
-        format and ready, and is no standby.
+      store_id: `check`, `load`, `save`, `scan` and `look` fail unless the database has this store,
+        in our format and ready, and is no standby.
     """
 
     store_id = b""
@@ -164,6 +164,15 @@ class Connection(ABC):
         """Return whether each change is saved, by this statement or by an earlier copy of it.
 
         A change is also refused if its key already has its receipt.
+        """
+
+    @abstractmethod
+    async def scan(
+        self, name: str, after: bytes, max_rows: int, max_bytes: int
+    ) -> list[tuple[Any, ...]]:
+        """Return the keys after ``after`` with their states, in the order of the keys.
+
+        The page ends with the row with which its states reach ``max_bytes``.
         """
 
     @abstractmethod

@@ -20,7 +20,7 @@ from barnacle_trio._postgres.connection import (
     connect_to_any,
 )
 from barnacle_trio._postgres.dsn import Dsn, encode_conninfo
-from . import schema
+from . import schema, statements
 from .interface import (
     Backlog,
     Change,
@@ -52,6 +52,15 @@ _SEARCH = """
     WHERE name = ?1 AND (due, number) > (?2, ?3) AND due <= ?4 AND get_byte(?5, shard) <> 0
     ORDER BY due, number LIMIT (SELECT ?6)
 """
+
+# `octet_length` does not read a large state. The check runs once, even if there are no rows.
+_SCAN = f"""
+    SELECT key, state FROM (
+        SELECT key, state, sum(octet_length(state)) OVER (ORDER BY key) AS total
+        FROM ({statements.STATES}) AS states
+    ) AS page
+    WHERE total - octet_length(state) < ?4 AND barnacle_check(?5) ORDER BY key
+"""  # noqa: S608 - only constants become SQL text
 
 # The types of the fields of a `Query`, of those of a `Change` that are single values, and of a
 # `Plan`.
@@ -157,6 +166,11 @@ class _Connection(Connection):
         )
         saved = {version for (version,) in rows}
         return [change.new in saved for change in changes]
+
+    async def scan(
+        self, name: str, after: bytes, max_rows: int, max_bytes: int
+    ) -> list[tuple[Any, ...]]:
+        return await self.query(_SCAN, name, after, max_rows, max_bytes, self.store_id)
 
     async def search(
         self, name: str, after: tuple[float, int], until: float, shards: bytes, limit: int

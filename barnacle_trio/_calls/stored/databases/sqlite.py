@@ -4,7 +4,7 @@ import os
 import shlex
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -144,6 +144,11 @@ class SqliteConnection(Connection):
     async def save(self, changes: Sequence[Change]) -> list[bool]:
         return await self._run(self._save, changes)
 
+    async def scan(
+        self, name: str, after: bytes, max_rows: int, max_bytes: int
+    ) -> list[tuple[Any, ...]]:
+        return await self._run(self._scan, name, after, max_rows, max_bytes)
+
     async def search(
         self, name: str, after: tuple[float, int], until: float, shards: bytes, limit: int
     ) -> list[tuple[Any, ...]]:
@@ -190,6 +195,20 @@ class SqliteConnection(Connection):
         with self._transaction("DEFERRED"):
             self._check()
             return [Row.from_columns(self._fetch(_LOAD, *query)[0]) for query in queries]
+
+    def _scan(
+        self, name: str, after: bytes, max_rows: int, max_bytes: int
+    ) -> list[tuple[Any, ...]]:
+        rows: list[tuple[Any, ...]] = []
+        size = 0
+        with self._transaction("DEFERRED"), closing(self._handle.cursor()) as cursor:
+            self._check()
+            for key, state in cursor.execute(statements.STATES, (name, after, max_rows)):
+                rows.append((key, state))
+                size += len(state)
+                if size >= max_bytes:
+                    break
+        return rows
 
     def _look(self, overdue_at: float, watched: Sequence[Query]) -> tuple[list[Backlog], list[int]]:
         with self._transaction("DEFERRED"):
