@@ -11,7 +11,8 @@
 # Start with `_client.py`, the public class. Its node runs in a background thread.
 #
 # the thread         `_loop.py` runs Trio, and `_session.py` opens the node; `_hosts.py` detects the
-#                    programs in which the thread cannot run
+#                    programs in which the thread cannot run; `_poller.py` speeds up a series
+#                    of calls
 # the caller's side  `_call.py` (`run`), `_feeder.py` (`run_many`), `_stream.py` (`stream`);
 #                    `_operation.py` runs one operation in the loop
 # no connected node  `_reachability.py` limits the wait, and explains it

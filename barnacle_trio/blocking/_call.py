@@ -38,6 +38,7 @@ class BlockingJob:
     def _start(self) -> None:
         if self._loop.session is not None:
             self._reachability = self._loop.session.reachability
+            self._loop.poller.record_call()
             self._job.start(self._on_done)
             if self._job.is_unfinished:
                 self._reachability.watch(self._give_up, self._has_worker)

@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from barnacle_trio import blocking, local_epmd
+from barnacle_trio.blocking._poller import Poller
 from tests.blocking.programs import client_threads, wait_until
 from tests.blocking.worker import COOKIE, count, double, hang, hang_on
 from tests.support.lifetimes import tracking_resources
@@ -117,30 +118,6 @@ def test_close_during_first_calls(worker):
             client.close()
             for call in calls:
                 assert isinstance(call.exception(), trio.ClosedResourceError)
-
-
-def test_late_caller_does_not_disturb_the_last_step_with_fake_end(client, monkeypatch):
-    def refuse(*_args):
-        raise trio.RunFinishedError
-
-    def call_late():
-        # Trio refuses new functions before it calls the last ones.
-        with monkeypatch.context() as patch:
-            patch.setattr(trio.lowlevel.TrioToken, "run_sync_soon", refuse)
-            loop.call_soon(lambda: None)
-
-    def queue_last_step():
-        loop.call_soon(call_late)
-        loop.call_soon(is_done.set)
-
-    is_done = threading.Event()
-    loop = client._loops.get()
-    loop.wait_until_ready()
-    loop.call_soon(queue_last_step)
-    wait_until(lambda: is_done.is_set() or loop.has_ended)
-
-    client.close()
-    assert isinstance(loop.end_error(), trio.ClosedResourceError)
 
 
 def test_dropped_client_disconnects(worker, client):
@@ -448,15 +425,15 @@ buffer = Buffer()
 def test_call_can_interrupt_a_call_of_the_main_thread(worker, client, monkeypatch):
     """A signal handler can run just before the loop is woken."""
     assert client.run(double, 1) == 2
-    run_sync_soon = trio.lowlevel.TrioToken.run_sync_soon
+    wake = Poller.wake
     results = []
 
-    def interrupt_once(token, *args, **kwargs):
+    def interrupt_once(poller):
         if threading.current_thread() is threading.main_thread():
             monkeypatch.undo()
             results.append(client.run(double, 2))
-        run_sync_soon(token, *args, **kwargs)
+        wake(poller)
 
-    monkeypatch.setattr(trio.lowlevel.TrioToken, "run_sync_soon", interrupt_once)
+    monkeypatch.setattr(Poller, "wake", interrupt_once)
     results.append(client.run(double, 3))
     assert results == [4, 6]

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import trio
 
 from barnacle_trio._base.errors import RemoteProtocolError
-from barnacle_trio._base.net.host_loop import host_loop, read_via_host_loop
+from barnacle_trio._base.net.host_loop import host_loop, read_via_host_loop, socket_watcher
 from barnacle_trio._base.soon import Soon, current_soon
 from barnacle_trio._beam.protocol.fragments import FRAGMENT_FRAME_SIZE, Reassembly
 from barnacle_trio._beam.protocol.frames import TICK, Flag, FrameDecoder
@@ -315,7 +315,7 @@ class Connection:
             handle_data = partial(self._handle_records, self._socket, handle_data)
             handle_data(b"")  # Records may have arrived together with the handshake.
 
-        host = host_loop.get()
+        host = host_loop.get() or socket_watcher.get()
         if host is not None and isinstance(stream, trio.SocketStream):
             fd = stream.socket.fileno()
             await read_via_host_loop(host, fd, lambda: self._read_size, handle_data)
