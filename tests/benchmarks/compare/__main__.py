@@ -11,7 +11,17 @@ from tests.benchmarks.compare.workloads import WORKLOADS
 
 GROUPS = tuple(dict.fromkeys(workload.group for workload in WORKLOADS))
 DEFAULT_NAMES = (*GROUPS, "workers", "distance")
-NAMES = (*DEFAULT_NAMES, "cluster", "idle", "features", "keys", "shards", "stored", "stored-calls")
+STORED_NAMES = ("stored", "stored-calls", "stored-features")
+NAMES = (
+    *DEFAULT_NAMES,
+    "cluster",
+    "idle",
+    "features",
+    "keys",
+    "shards",
+    "partition",
+    *STORED_NAMES,
+)
 
 
 def parse_arguments():
@@ -55,10 +65,14 @@ def main():
         run_to_end("keys.main", options.rounds, options.seconds)
     if "shards" in options.names:
         run_to_end("shards.main", options.rounds)
+    if "partition" in options.names:
+        run_to_end("partition.main", options.rounds)
     if "stored" in options.names:
         run_to_end("stored.main", options.rounds, 2 * options.seconds)
     elif "stored-calls" in options.names:
         run_to_end("stored.main_for_calls", options.rounds, 2 * options.seconds)
+    if "stored-features" in options.names:
+        run_to_end("stored_features.main", options.rounds, options.seconds / 5)
     print(f"\n{perf_counter() - started_at:.0f} s, load {os.getloadavg()[0]:.1f}")
 
 

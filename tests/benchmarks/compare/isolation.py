@@ -16,6 +16,15 @@ def is_isolated():
     return MARKER in os.environ
 
 
+def can_delay_packets():
+    """Return whether this process may create the devices of `slow_link`."""
+    try:
+        Path("/dev/net/tun").open("r+b", buffering=0).close()
+    except OSError:
+        return False
+    return True
+
+
 def run_isolated(*arguments):
     """Run Python with only a loopback interface, and return its exit code."""
     env = {

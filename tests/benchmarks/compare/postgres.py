@@ -15,8 +15,8 @@ from tests.support.postgres_server import find_program
 AS_NOBODY = ("unshare", "--map-user=65534", "--map-group=65534")
 
 
-def url_of(database):
-    return f"postgresql://postgres@{HOST}/{database}"
+def url_of(database, host=HOST):
+    return f"postgresql://postgres@{host}/{database}"
 
 
 def execute(database, statement, *values):
@@ -25,7 +25,7 @@ def execute(database, statement, *values):
 
 
 @contextmanager
-def run_server():
+def run_server(*other_hosts):
     """Yield the server's main process and a folder on the same disk."""
     with TemporaryDirectory() as folder:
         data = Path(folder, "data")
@@ -35,7 +35,9 @@ def run_server():
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
         run("initdb", "-A", "trust", "-U", "postgres", "--no-sync", "--no-locale", "-E", "UTF8")
-        run("pg_ctl", "start", "-l", Path(folder, "log"), "-o", f"-h {HOST} -k ''")
+        (data / "pg_hba.conf").write_text("host all all samenet trust\n")
+        hosts = ",".join([HOST, *other_hosts])
+        run("pg_ctl", "start", "-l", Path(folder, "log"), "-o", f"-h {hosts} -k ''")
         try:
             yield psutil.Process(int((data / "postmaster.pid").read_text().split()[0])), folder
         finally:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.benchmarks.compare.isolation import run_isolated
+from tests.benchmarks.compare.isolation import can_delay_packets, run_isolated
 from tests.benchmarks.compare.programs import command
 
 
@@ -24,6 +24,7 @@ def test_benchmark_prints_each_table(capfd):
 
 @pytest.mark.slow
 @pytest.mark.needs_hosts
+@pytest.mark.skipif(not can_delay_packets(), reason="it needs /dev/net/tun")
 def test_benchmark_of_keys_prints_each_row(capfd):
     rounds, seconds, many_keys, with_casty = 1, 0.0, 200, False
     _python, *arguments = command("keys.main", rounds, seconds, many_keys, with_casty)

@@ -1,8 +1,8 @@
-"""The benchmark of stored keys still runs. Its figures are not checked."""
+"""The benchmarks of stored keys still run. Their figures are not checked."""
 
 import pytest
 
-from tests.benchmarks.compare.isolation import run_isolated
+from tests.benchmarks.compare.isolation import can_delay_packets, run_isolated
 from tests.benchmarks.compare.programs import command
 from tests.support.postgres_server import find_program
 from tests.support.programs import require_libpq
@@ -26,3 +26,20 @@ def test_benchmark_prints_each_table(capfd):
     assert exit_code == 0, errors
     for title in ("one key", "100 KB", "due together", "watchers", "kill -9", "lateness"):
         assert title in output
+
+
+@pytest.mark.slow
+@pytest.mark.needs_hosts
+@pytest.mark.skipif(not can_delay_packets(), reason="it needs /dev/net/tun")
+def test_benchmark_of_features_prints_each_table(capfd):
+    require_libpq()
+    find_program("initdb")
+    rounds, seconds, sizes = 1, 0.0, (2, 3)
+    _python, *arguments = command("stored_features.main", rounds, seconds, sizes)
+
+    exit_code = run_isolated(*arguments)
+
+    output, errors = capfd.readouterr()
+    assert exit_code == 0, errors
+    for text in ("caller and worker", "worker and PostgreSQL", "a scan of 3 keys", "a lock"):
+        assert text in output
