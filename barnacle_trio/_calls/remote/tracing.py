@@ -15,6 +15,8 @@ from barnacle_trio.etf import Atom
 from .protocol import TRACE
 
 if TYPE_CHECKING:
+    # `_tracer_of` imports these three. An import in each function would cost time in every call.
+    from opentelemetry import context, propagate, trace
     from opentelemetry.context import Context
     from opentelemetry.trace import Span, Tracer, TracerProvider
 
@@ -39,14 +41,12 @@ def start_client_span(name: str, request: dict[Atom, Any]) -> CallSpan | None:
     if tracer is None:
         return None
 
-    from opentelemetry import propagate, trace
-
     span = tracer.start_span(name, kind=trace.SpanKind.CLIENT, attributes=_attributes(name))
-    context = trace.set_span_in_context(span)
+    call = CallSpan(span, trace.set_span_in_context(span))
     headers: dict[str, str] = {}
-    propagate.inject(headers, context)
+    propagate.inject(headers, call.context)
     request[TRACE] = headers
-    return CallSpan(span, context)
+    return call
 
 
 def start_server_span(name: str, node: str, request: Any) -> CallSpan | None:
@@ -58,8 +58,6 @@ def start_server_span(name: str, node: str, request: Any) -> CallSpan | None:
     if tracer is None:
         return None
 
-    from opentelemetry import context, propagate, trace
-
     # An empty context is the base, because the span around `Node.serve` is not this call's parent.
     parent = propagate.extract(_read_headers(request), context.Context())
     attributes = _attributes(name) | _worker_attributes(node)
@@ -69,19 +67,12 @@ def start_server_span(name: str, node: str, request: Any) -> CallSpan | None:
 
 def activate_span(call: CallSpan | None) -> Any:
     """Make a span current in this thread or task, and return a token for `deactivate_span`."""
-    if call is None:
-        return None
-
-    from opentelemetry import context
-
-    return context.attach(call.context)
+    return None if call is None else context.attach(call.context)
 
 
 def deactivate_span(token: Any) -> None:
     """Undo `activate_span`."""
     if token is not None:
-        from opentelemetry import context
-
         context.detach(token)
 
 
@@ -103,12 +94,10 @@ def end_span(
 
     span = call.span
     if isinstance(error, Exception):
-        from opentelemetry.trace import StatusCode
-
         remote_type = error.type_name if isinstance(error, RemoteError) else None
         span.record_exception(error)
         span.set_attribute("error.type", remote_type or _qualified_name(type(error)))
-        span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
+        span.set_status(trace.StatusCode.ERROR, f"{type(error).__name__}: {error}")
     span.end(end_time)
 
 
@@ -162,11 +151,13 @@ def _find_tracer() -> Tracer | None:
 
 
 def _tracer_of(provider: TracerProvider) -> Tracer | None:
-    from opentelemetry import trace
+    global context, propagate, trace
+
+    from opentelemetry import context, trace
 
     if isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
         return None
 
     with first_use:  # The SDK does not import this module, which every span of a call needs.
-        from opentelemetry import propagate  # noqa: F401
+        from opentelemetry import propagate
     return provider.get_tracer("barnacle_trio")
