@@ -109,6 +109,7 @@ class Submission:
         self._index = 0  # The first call whose result has not been delivered.
         self._cancelled: set[int] = set()
         self._scope: trio.CancelScope | None = None  # Set while that call is suspended.
+        self._was_extended = False
         self._timed_calls = 0
         self._timed_seconds = 0.0
         self.is_serial = True
@@ -133,6 +134,11 @@ class Submission:
         for cancelled in indexes:
             self._cancel(cancelled)
 
+    def extend(self, call: CallSpec) -> None:
+        """Add a call, from within ``on_done`` for the last one. Only valid while ``is_serial``."""
+        self._calls.append(call)
+        self._was_extended = True
+
     def withdraw(self) -> int:
         """Drop the calls that are queued behind the current one, without calling ``on_done``.
 
@@ -146,8 +152,9 @@ class Submission:
         if self._index == len(self._calls):
             return
 
-        # Calls that never wait run in a row, so that their results can be sent together.
-        continues = self.is_serial and self._index > 0
+        # Calls that never wait run in a row, so that their results can be sent together. Added
+        # calls take turns with others, since nothing limits their number.
+        continues = self.is_serial and self._index > 0 and not self._was_extended
         try:
             self._executor.tasks.add(self._start, first=continues)
         except RuntimeError:  # The node's nursery is closed.

@@ -541,6 +541,9 @@ class Dispatcher:
             self.submitted -= 1
             if job.timer:
                 self._timers.cancel(job.timer)
+            if job.place is not None:
+                worker.followers -= job.place[1] > 0
+                job.place = None
         return job
 
     def _cancel_attempt(self, worker: WorkerLink, attempt: int) -> None:
@@ -612,13 +615,13 @@ class Dispatcher:
         return self._next_worker_check
 
 
-def group_offers(jobs: list[PendingJob]) -> list[list[PendingJob]]:
+def group_offers(jobs: list[PendingJob], limit: int = MAX_OFFERED_JOBS) -> list[list[PendingJob]]:
     """Split jobs into groups that each fit into one message. A large job is a group by itself."""
     groups: list[list[PendingJob]] = []
     free_bytes = 0
     for job in jobs:
         size = len(job.payload) + ENTRY_BYTES
-        if size > free_bytes or len(groups[-1]) == MAX_OFFERED_JOBS:
+        if size > free_bytes or len(groups[-1]) == limit:
             groups.append([])
             free_bytes = SHARED_MESSAGE_BYTES
         groups[-1].append(job)

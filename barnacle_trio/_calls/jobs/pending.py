@@ -63,12 +63,16 @@ class PendingJob:
     # What a call by key waits for, other than a slot, and until when. None stands for its line.
     held_for: str | None = None
     held_until: float = -math.inf
+    line: Any = None  # Its line in `Routes`, until it leaves that.
+    is_behind: bool = False  # Whether an earlier call of that line is unfinished.
+    may_join_convoy: bool = False
 
     # The current attempt.
     worker: WorkerLink | None = None
     attempt: int = 0
     sent_at: float = 0.0
     timer: int = 0  # For `RetryPolicy.timeout`.
+    place: tuple[int, int] | None = None  # The number of its convoy, and its position in it.
     has_answered: bool = False  # Whether it is a stream whose reader has seen some output.
 
     def effective_deadline(self) -> float:
@@ -115,6 +119,8 @@ class WorkerLink:
     report: BacklogReport = NO_BACKLOG  # The last one that was sent to this worker.
     sends_ahead: bool = False  # Whether the worker was invited to send advance grants.
     attempts: dict[int, PendingJob] = field(default_factory=dict)
+    followers: int = 0  # How many of these wait in convoys, and so need no slot.
+    max_followers: int = 0  # For one convoy. Only a worker that knows convoys raises it.
 
     def can_run(self, shape: Hashable) -> bool:
         return self.fit is None or self.fit(shape)

@@ -52,6 +52,7 @@ PINNED = Atom("pinned")
 ALONE = Atom("alone")
 WAITED = Atom("waited")
 REPEATED = Atom("repeated")
+CONVOY = Atom("convoy")  # It is also an event.
 FAILURE = Atom("failure")
 OUT_OF_MEMORY = Atom("out_of_memory")
 
@@ -63,7 +64,7 @@ INFINITY = Atom("infinity")
 SHARED_MESSAGE_BYTES = 32 * 1024
 # Upper bounds for the overhead besides the payloads: per message, and per job or result in it.
 ENVELOPE_BYTES = 1024
-ENTRY_BYTES = 48
+ENTRY_BYTES = 72
 
 # An encoded argument or result. See `pack_payload` for its form in a message.
 Payload = bytes | EncodedParts

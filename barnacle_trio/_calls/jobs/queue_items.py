@@ -63,6 +63,8 @@ class JobRequest:
     alone: bool = False  # Whether it must not be part of a batch.
     is_repeated: bool = False  # Whether an earlier attempt was lost, and so may have run.
     waited: float = 0.0  # For a call by key that is sent again: the seconds since it was made.
+    place: Any = None  # For a call by key: the number of its convoy, and its position in it.
+    may_delay_result: bool = False  # Whether its result waits for `Sessions.send_delayed_results`.
     arrival: Arrival | None = None  # Set while it waits for a slot.
     turn: Turn | None = None  # Set once it has a slot.
     is_cancelled: bool = False

@@ -138,6 +138,11 @@ class Scheduler:
         return self._used_slots
 
     @property
+    def has_rivals(self) -> bool:
+        """Whether anything waits for a slot."""
+        return bool(self._queue.length or self.resuming.length)
+
+    @property
     def _parallel_slots(self) -> int:
         """The number of turns that can make progress at the same time."""
         return 1 if self._turn_size.is_serial else self.slots
@@ -251,13 +256,20 @@ class Scheduler:
         size = self._turn_size.jobs if self._turn_size.is_serial else 1
         for start in range(0, len(requests), size):
             group = requests[start : start + size]
-            lane = group[0].lane
-            has_rivals = self._queue.length or self.resuming.length or self._batch > 1
-            if not has_rivals and self._has_free_slot() and self._is_eligible(now, None, lane):
-                turn = self._create_turn(lane, now)
-                self._occupy_slot(turn, self._assign(group, turn), now)
-            elif arrival := self._enqueue(group):
+            if not self._take_free_slot(group, now) and (arrival := self._enqueue(group)):
                 self._offers.append(arrival)
+
+    def _take_free_slot(self, requests: list[JobRequest], now: float) -> bool:
+        """Give jobs a turn without queueing them, if that is fair. Return whether they got one."""
+        lane = requests[0].lane
+        if self.has_rivals or self._batch > 1:
+            return False
+        if not self._has_free_slot() or not self._is_eligible(now, None, lane):
+            return False
+
+        turn = self._create_turn(lane, now)
+        self._occupy_slot(turn, self._assign(requests, turn), now)
+        return True
 
     def add_name_call(self, request: JobRequest) -> None:
         """Queue a job that arrived as a gen_server call to the worker's registered name.

@@ -80,6 +80,7 @@ class Sessions:
         self.cancel = cancel
         self.log = RateLimitedLogger(logger)
         self.with_results: dict[SubmitterSession, None] = {}
+        self.with_delayed_results: dict[SubmitterSession, None] = {}
         self._by_pid: dict[Pid, SubmitterSession] = {}
 
     def __iter__(self) -> Iterator[SubmitterSession]:
@@ -110,6 +111,12 @@ class Sessions:
             session.send_results()
         self.with_results.clear()
 
+    def send_delayed_results(self) -> None:
+        """Send the results with `JobRequest.may_delay_result`, unless others have taken them."""
+        for session in self.with_delayed_results:
+            session.send_results()
+        self.with_delayed_results.clear()
+
     def _open(self, pid: Pid, options: dict[Any, Any], now: float) -> None:
         node = node_of(pid)
         if node is None:
@@ -126,6 +133,7 @@ class Sessions:
     def _close(self, session: SubmitterSession) -> None:
         del self._by_pid[session.pid]
         self.with_results.pop(session, None)
+        self.with_delayed_results.pop(session, None)
         self.endpoint.demonitor(session.monitor)
         self.scheduler.close(session.reservation)
 
@@ -261,6 +269,9 @@ class SubmitterSession:
             request.is_repeated = metadata.get(protocol.REPEATED) is True
             if request.alone and type(waited := metadata.get(protocol.WAITED)) is int:
                 request.waited = protocol.seconds(waited)
+            match metadata.get(protocol.CONVOY):
+                case (int(), int()) as place:
+                    request.place = place
             if protocol.TIME_LEFT in metadata:
                 request.deadline = protocol.deadline(metadata[protocol.TIME_LEFT], now)
         # A function that is short, or blocks the event loop, ends before its cancellation arrives.
@@ -275,7 +286,7 @@ class SubmitterSession:
         self, request: JobRequest, status: Atom, payload: protocol.Payload, failure: Failure | None
     ) -> None:
         del self.requests[request.key]
-        self._add_result(request.key, status, payload, failure)
+        self._add_result(request.key, status, payload, failure, may_delay=request.may_delay_result)
 
     def give_back(self, requests: list[JobRequest]) -> None:
         for request in requests:
@@ -294,12 +305,15 @@ class SubmitterSession:
     def announce_closing(self) -> None:
         """Tell the submitter that this worker accepts no more jobs, and which of its jobs it has.
 
-        The submitter sends all its other jobs elsewhere. So buffered results must be sent first, or
+        The submitter sends all its other jobs elsewhere. So the buffered results go first, or
         their finished jobs would run again.
         """
+        self.send_results()
         self.send((protocol.CLOSING, list(self.requests)))
 
     def send_results(self) -> None:
+        if not self._results:
+            return
         capacity = self._scheduler.capacity_for(self.reservation)
         self.send((protocol.RESULTS, self._results, capacity))
         self._results = []
@@ -318,6 +332,8 @@ class SubmitterSession:
         payload: protocol.Payload,
         failure: Failure | None = None,
         metadata: dict[Atom, Any] = _NO_METADATA,
+        *,
+        may_delay: bool = False,
     ) -> None:
         if len(payload) > self._max_result_bytes:
             status = protocol.TOO_LARGE
@@ -331,13 +347,16 @@ class SubmitterSession:
                 metadata = {protocol.FAILURE: Encoded(details)}
                 size += len(details)
 
-        if self._results and self._result_bytes + size > protocol.SHARED_MESSAGE_BYTES:
+        if self._result_bytes + size > protocol.SHARED_MESSAGE_BYTES:
             self.send_results()
 
         packed = protocol.pack_payload(payload, may_split=self._accepts_split)
         self._results.append((key, status, packed, metadata))
         self._result_bytes += size
-        self._sessions.with_results[self] = None
+        if may_delay:
+            self._sessions.with_delayed_results[self] = None
+        else:
+            self._sessions.with_results[self] = None
 
 
 def _encode_details(failure: Failure, max_bytes: int) -> bytes | None:

@@ -671,6 +671,8 @@ def _metadata(job: PendingJob) -> dict[Atom, Any]:
         metadata[protocol.WAITED] = protocol.milliseconds(job.sent_at - job.queued_at)
     if job.losses:
         metadata[protocol.REPEATED] = True
+    if job.place is not None:
+        metadata[protocol.CONVOY] = job.place
     if (deadline := job.effective_deadline()) < math.inf:
         metadata[protocol.TIME_LEFT] = protocol.milliseconds(deadline - trio.current_time())
     return metadata

@@ -305,7 +305,7 @@ class JobWorker:
             self._work.counted_for_cordon(self._unfinished),
             self._phase.watching_service(partial(self._follow_cordon, groups)),
         ):
-            self._work.drain_callbacks[self._step] = None
+            self._work.drain_callbacks[self.step] = None
             try:
                 await trio.lowlevel.checkpoint()
                 self._join(groups)
@@ -314,12 +314,12 @@ class JobWorker:
                     self._add_slots(groups)  # A call of the previous instance may have opened it.
                 self.has_started = True
                 task_status.started(self._endpoint.pid)
-                await self._endpoint.run(self._step)
+                await self._endpoint.run(self.step)
             except BaseException as error:
                 self._stop(Atom("normal") if isinstance(error, NodeLeft) else exit_reason(error))
                 raise
             finally:
-                del self._work.drain_callbacks[self._step]
+                del self._work.drain_callbacks[self.step]
                 while self._turns:
                     with trio.CancelScope(shield=True):
                         await self._turn_waiters.park()
@@ -411,7 +411,8 @@ class JobWorker:
         return self._running_jobs + queued + self._endpoint.unsent_messages
 
     @trio.lowlevel.enable_ki_protection
-    def _step(self) -> None:
+    def step(self) -> None:
+        """Handle the messages that have arrived, send results, and start jobs."""
         if self._is_stopped or self._is_stepping:
             return
 
@@ -543,7 +544,7 @@ class JobWorker:
         if self._is_stopped:
             self._turn_waiters.unpark()
         else:
-            self._step()
+            self.step()
 
     def _describe_failure(self, failure: Any) -> tuple[Atom, bytes]:
         """Return the status and the encoded reason to report for a failed or cancelled job."""

@@ -364,6 +364,7 @@ class CallJob:
         else:
             job.shape, job.address = call.shape, call.address
             job.is_retry = call.is_retry
+            job.may_join_convoy = options.allows_convoy
             job.result_layout = self._definition.signature.result_layout
         job.deadline = self._started_at + options.timeout * (1 - TIMEOUT_MARGIN)
         if options.start_timeout < options.timeout:

@@ -170,6 +170,12 @@ class CallOptions:
         """The `RetryPolicy` for a call, which is retried only if its worker is lost."""
         return RetryPolicy(retries_after_loss=self.retries)
 
+    @cached_property
+    def allows_convoy(self) -> bool:
+        """Whether a call by key may travel with others for its key; see `shards/convoys.py`."""
+        # A retry could run after its followers, and a follower after its ``start_timeout``.
+        return not self.retries and self.start_timeout == math.inf
+
 
 @dataclass(frozen=True)
 class ServeOptions:

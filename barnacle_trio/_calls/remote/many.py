@@ -73,6 +73,7 @@ class CallFeeder(Feeder):
         self._caller = caller
         self._function = function
         self._may_go_ahead = options.timeout >= MIN_TIMEOUT_TO_SEND_AHEAD
+        self._may_join_convoy = self._may_go_ahead and options.allows_convoy
         self._calls: dict[PendingJob, Call] = {}  # The calls that have not ended.
         self._not_served: NotServedError | None = None
         self._timeouts: BlockTimeouts | None = None
@@ -117,6 +118,7 @@ class CallFeeder(Feeder):
         job.shape, job.address = call.shape, call.address
         job.result_layout = call.definition.signature.result_layout
         job.may_go_ahead = self._may_go_ahead
+        job.may_join_convoy = self._may_join_convoy
         self._calls[job] = call
         if self._timeouts is not None:
             self._timeouts.job_created(job)

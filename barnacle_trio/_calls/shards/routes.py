@@ -5,9 +5,9 @@ All functions with those shards share it, so that their calls for one key keep t
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
@@ -23,24 +23,31 @@ from .view import ShardView
 CAUSE_LIFETIME = 2.0
 MAX_KEY_CAUSES = 1000
 
-type OnFirst = Callable[[PendingJob], None]
+
+class Sender(Protocol):
+    """The dispatcher of a call that waits in a line."""
+
+    def on_first(self, job: PendingJob) -> None:
+        """Called when all earlier calls have ended."""
 
 
 @dataclass(slots=True)
-class _Line:
+class _Line[S: Sender]:
     """The unfinished calls of one caller for one key."""
 
+    name: Hashable
     active: int = 1  # How many of them may be sent, or have been sent.
-    waiting: OrderedDict[PendingJob, OnFirst] | None = None
+    waiting: OrderedDict[PendingJob, S] | None = None
     run_time: float = 0.0  # The seconds from sending the last finished call to its result.
     is_overloaded: bool = False  # Whether a call that was sent has timed out.
 
 
-class Routes:
+class Routes[S: Sender = Any]:
     """Chooses the node for each shard, and lets only the first calls for each key go there.
 
-    The other calls for a key stay at the caller. So they keep their order although calls are
-    returned, redirected and retried, and a hot key does not fill the queue of its owner.
+    The other calls for a key stay at the caller, or follow in a convoy. So they keep their order
+    although calls are returned, redirected and retried, and a hot key does not fill the queue of
+    its owner.
     """
 
     def __init__(self, shards: Shards[Any], view: ShardView) -> None:
@@ -48,8 +55,7 @@ class Routes:
         self.view = view
         self._keys = shards._keys
         self._concurrency = shards.concurrency
-        self._lines: dict[Hashable, _Line] = {}
-        self._out_of_line: set[PendingJob] = set()  # Unfinished, but no call waits for them.
+        self._lines: dict[Hashable, _Line[S]] = {}
         self._workers = view.workers
         self._redirects: dict[int, str] = {}  # By shard, since the view has last changed.
         self._causes: dict[int, tuple[str, float]] = {}  # By shard, with the time of each.
@@ -127,50 +133,50 @@ class Routes:
 
     # -- when a call goes -------------------------------------------------------------------------
 
-    def enter_line(self, name: Hashable, job: PendingJob, on_first: OnFirst) -> bool:
-        """Add a call to the line ``name``, and return whether it may be sent now.
+    def enter_line(self, name: Hashable, job: PendingJob, sender: S) -> None:
+        """Add a call to the line ``name``. `leave_line` must follow.
 
-        Otherwise, ``on_first`` is called when it may. `leave_line` must follow in any case.
+        If the call then `PendingJob.is_behind`, its sender is told when that ends.
         """
         line = self._lines.get(name)
         if line is None:
-            self._lines[name] = _Line()
+            line = self._lines[name] = _Line(name)
         elif line.active < self._concurrency:
             line.active += 1
         else:
             line.waiting = line.waiting or OrderedDict()
-            line.waiting[job] = on_first
+            line.waiting[job] = sender
+            job.is_behind = True
             job.held_until = math.inf
-            return False
-        return True
+        job.line = line
 
-    def leave_line(self, name: Hashable, job: PendingJob) -> None:
-        """Remove a call that has ended, and let the next one be sent."""
-        if job in self._out_of_line:
-            self._out_of_line.remove(job)
+    def leaders(
+        self, jobs: Iterable[PendingJob]
+    ) -> Iterator[tuple[PendingJob, Iterable[tuple[PendingJob, S]]]]:
+        """Yield the jobs that may lead a convoy, each with the calls that wait behind it."""
+        for job in jobs if self._concurrency == 1 else ():
+            line: _Line[S] | None = job.line
+            if line is None or not line.waiting or job.is_behind:
+                continue
+            if job.may_join_convoy and not line.is_overloaded:
+                yield job, line.waiting.items()
+
+    def leave_line(self, job: PendingJob) -> None:
+        """Remove a call that has ended, or that later calls may overtake. Repeats do nothing."""
+        line: _Line[S] | None = job.line
+        if line is None:
             return
 
-        line = self._lines[name]
+        job.line = None
         if not line.waiting:
             line.active -= 1
             if not line.active:
-                del self._lines[name]
+                del self._lines[line.name]
         elif line.waiting.pop(job, None) is None:
             self._advance(line, line.waiting, job)
 
-    def step_aside(self, name: Hashable, job: PendingJob) -> bool:
-        """Let the later calls of a line overtake one that is first, but cannot be sent.
-
-        Return False if they already may.
-        """
-        if job in self._out_of_line:
-            return False
-        self.leave_line(name, job)
-        self._out_of_line.add(job)
-        return True
-
     def _advance(
-        self, line: _Line, waiting: OrderedDict[PendingJob, OnFirst], ended: PendingJob
+        self, line: _Line[S], waiting: OrderedDict[PendingJob, S], ended: PendingJob
     ) -> None:
         now = trio.current_time()
         if ended.attempt and now >= ended.deadline:
@@ -181,11 +187,12 @@ class Routes:
         # Under overload, the oldest call is always about to time out, and would run in vain.
         # It cannot run after a later call either, so it is left to its timeout.
         cutoff = now + line.run_time
-        job, on_first = waiting.popitem(last=False)
-        while line.is_overloaded and job.deadline < cutoff and waiting:
+        job, sender = waiting.popitem(last=False)
+        while line.is_overloaded and job.deadline < cutoff and waiting and job.worker is None:
             if next(reversed(waiting)).deadline < cutoff:
                 break
-            self._out_of_line.add(job)
-            job, on_first = waiting.popitem(last=False)
+            job.line = None
+            job, sender = waiting.popitem(last=False)
+        job.is_behind = False
         job.held_until = now
-        on_first(job)
+        sender.on_first(job)

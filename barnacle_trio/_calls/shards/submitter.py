@@ -73,7 +73,7 @@ class KeyedSubmitter(Submitter):
         self._dispatcher.wake = self._wake
         self._dispatcher.report_stall = self._report_stall
         self._dispatcher.report_line = self._report_line
-        self.on_event = self._handle_waiting
+        self.on_event = self._handle_keyed_event
 
     @property
     def capacity(self) -> int:
@@ -92,7 +92,10 @@ class KeyedSubmitter(Submitter):
         if jobs and (view is not self._view.workers or jobs[0].sent_at >= until):
             self._send_workers(worker)
             self._told[worker.pid] = (self._view.workers, jobs[0].sent_at + WORKERS_INTERVAL)
+        followers = self._dispatcher.form_convoys(jobs, worker.node)
         Submitter.send_jobs(self, worker, grant, jobs)
+        for (dispatcher, its_worker), its_jobs in followers.items():
+            dispatcher.send_followers(its_worker, its_jobs)
 
     def forget_worker(self, worker: WorkerLink) -> None:
         super().forget_worker(worker)
@@ -119,10 +122,12 @@ class KeyedSubmitter(Submitter):
                     self._dispatcher.moved(worker, attempt, Redirect.from_term(term), now)
         return None
 
-    def _handle_waiting(self, worker: WorkerLink, event: tuple[Any, ...], now: float) -> None:
+    def _handle_keyed_event(self, worker: WorkerLink, event: tuple[Any, ...], now: float) -> None:
         match event:
             case (tag, int(attempt), cause) if tag is WAITING:
                 self._dispatcher.waiting(worker, attempt, read_cause(cause), now)
+            case (protocol.CONVOY, int(count)):
+                worker.max_followers = protocol.bounded(count)
 
     def _report_line(self, worker: WorkerLink, job: PendingJob) -> None:
         waited = protocol.milliseconds(trio.current_time() - job.queued_at)
