@@ -4,6 +4,7 @@ Usage: ``python owner_node.py NAME COOKIE member|hidden``. Each input line is a 
 name of a `Commands` method and its arguments. Each output line is the JSON result.
 """
 
+import itertools
 import json
 import math
 import sys
@@ -64,6 +65,19 @@ async def hold(key: int) -> str:
     is_holding.set()
     await may_return.wait()
     return NAME
+
+
+numbers = itertools.count(1)
+
+
+@remote(name="next_number", shards=TENANTS)
+async def next_number(key: int) -> int:
+    return next(numbers)
+
+
+@remote(name="next_number_in_thread", shards=TENANTS)
+def next_number_in_thread(key: int) -> int:
+    return next(numbers)
 
 
 @remote(name="open_keys", covers=TENANTS)
@@ -142,12 +156,26 @@ class Commands:
 
     async def serve(self):
         functions = (tenants, owner, stream_owner, visit, hold, open_keys, worker_name)
-        await self._nursery.start(self._node.serve, *functions)
+        await self._nursery.start(self._node.serve, *functions, next_number, next_number_in_thread)
 
     async def owners(self, keys):
         async with self._node.run_many(owner, keys) as done:
             results = {job.argument: job.result async for job in done}
         return [results[key] for key in keys]
+
+    async def count_in_two_functions(self, key, count):
+        """Make concurrent calls, and return their results in the order of the calls."""
+        positions, results = itertools.count(), {}
+
+        async def call():
+            position = next(positions)
+            results[position] = await self._node.run(functions[position % 3 == 0], key)
+
+        functions = (next_number, next_number_in_thread)
+        async with trio.open_nursery() as nursery:
+            for _ in range(count):
+                nursery.start_soon(call)
+        return [results[position] for position in range(count)]
 
     async def owner_through(self, worker, key):
         return await self._node.run(owner_without_shards.options(node=worker), key)

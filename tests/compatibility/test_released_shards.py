@@ -140,3 +140,13 @@ async def test_release_calls_a_shard_whose_move_waits_for_a_long_call(open_owner
     await first.run("end_holding")
     await caller.wait_for([first.name], "hold_results")
     await caller.wait_for([second.name] * 2, "owners", [key, neighbour])
+
+
+@in_both_directions
+async def test_calls_for_one_key_keep_their_order(open_owner, versions):
+    """Today's nodes send such calls in convoys, which a release does not know."""
+    worker, caller = await open_owner(versions[0]), await open_owner(versions[1], "hidden")
+    await caller.run("connect", worker.name)
+    await worker.run("serve")
+    assert await caller.run("owners", [0]) == [worker.name]
+    assert await caller.run("count_in_two_functions", 0, 200) == list(range(1, 201))

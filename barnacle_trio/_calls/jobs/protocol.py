@@ -64,7 +64,7 @@ INFINITY = Atom("infinity")
 SHARED_MESSAGE_BYTES = 32 * 1024
 # Upper bounds for the overhead besides the payloads: per message, and per job or result in it.
 ENVELOPE_BYTES = 1024
-ENTRY_BYTES = 72
+ENTRY_BYTES = 48
 
 # An encoded argument or result. See `pack_payload` for its form in a message.
 Payload = bytes | EncodedParts

@@ -163,6 +163,8 @@ class Caller:
         """Return a timeout that began at ``since``. It now says why a call by key has waited."""
         if definition.shards is None or job.address is None:
             return error
+        if not self.directory.servers(group_of(definition), None):  # The error already says that.
+            return error
         routes = self.key_routes(definition.shards)
         cause = self.cause_finder(definition)(job)
         return with_cause(error, cause or routes.explain_wait(job, since, trio.current_time()))

@@ -105,3 +105,15 @@ async def test_plain_function_cannot_call_its_own_key(client):
     assert await client.run(relay, HALL, 2) == 1
     with pytest.raises(RemoteError, match="one of its callers holds"):
         await client.run(relay, HALL, 1)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@in_each_client
+async def test_many_calls_for_one_key_run_once_each(client, is_async):
+    @remote(shards=ROOMS, name="enter")
+    async def enter(room: tuple[str, int]) -> int:
+        return say(room)
+
+    client.serve(rooms, say, enter)
+    async with client.run_many(enter if is_async else say, [HALL] * 300) as done:
+        assert [job.result async for job in done] == list(range(2, 302))

@@ -144,3 +144,14 @@ async def test_busy_loop_does_not_count_as_blocked_on_a_mock_clock(
         monitor.check(watchdog.RealClock.now())
         assert monitor.record_pass() is None
     assert "the event loop is blocked" not in caplog.text
+
+
+async def test_timeout_without_a_worker_does_not_blame_the_key(autojump_clock):
+    async def call():
+        with pytest.raises(TimeoutError, match="no connected node serves it") as caught:
+            await a.run(pause.options(timeout=2), "acme")
+        assert "busy" not in str(caught.value)
+
+    async with open_mesh(A) as (_nursery, a), trio.open_nursery() as calls:
+        calls.start_soon(call)
+        calls.start_soon(call)
