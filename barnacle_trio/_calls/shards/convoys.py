@@ -4,11 +4,12 @@ A *convoy* is the first call of a line in `Routes`, and some of the calls behind
 *followers*. They may be calls of several functions. Each is an ordinary job with a *place*: the
 number of the convoy, and its position in it.
 
-At the owner, a follower has no ticket until the call before it has returned. It then asks for one,
-like a call that has just arrived, so no other rule needs to know about convoys. In any other case,
-and when its time is up, the convoy *breaks up*: the waiting followers go back to their caller,
+At the owner, a follower has no ticket until the call before it has run. It then asks for one, like
+a call that has just arrived, so no other rule needs to know about convoys. If a call does not start
+here, or the time is up, the convoy *breaks up*: the waiting followers go back to their caller,
 where they have kept their places in the line. So a follower cannot overtake a call that must be
-sent again, whichever message is lost.
+sent again, whichever message is lost. A call that has run is never sent again, because calls with
+``retries`` join no convoy.
 """
 
 import math
@@ -28,8 +29,7 @@ from .protocol import MAX_FOLLOWERS
 # A caller sends as many followers as take about this many seconds. So a slow function gets none:
 # it would gain nothing, and a crash would leave them in doubt.
 TARGET_SECONDS = 0.02
-# Followers wait no longer than calls that were sent ahead, which `run_many` allows for.
-MAX_SECONDS = 0.1
+MAX_SECONDS = 0.1  # The longest wait of a follower. `run_many` allows for `AHEAD_TIMEOUT`.
 RESULT_DELAY = 0.005  # Seconds for which a result may wait for those of its followers.
 
 
@@ -47,14 +47,14 @@ class Worker(Protocol):
 class Convoy:
     """The progress of a convoy at its owner. Its jobs and timers keep it alive."""
 
-    position: int = 0  # All calls before this one have returned.
+    position: int = 0  # All calls before this one have run.
     admitted_at: float = 0.0  # When that one asked for its ticket.
     is_broken: bool = False
     waiting: dict[int, tuple[Convoys, JobRequest]] = field(default_factory=dict)  # By position.
     functions: list[Convoys] = field(default_factory=list)  # Those that have had one of its jobs.
 
     def advance(self, ended: JobRequest) -> None:
-        """Admit the follower of a job that has returned, and has released its ticket."""
+        """Admit the follower of a job that has run, and has released its ticket."""
         if self.position in self.waiting:
             function, follower = self.waiting.pop(self.position)
             function.worker.admit_follower(follower, ended, self.admitted_at)
@@ -106,7 +106,7 @@ class Convoys:
         return True
 
     def leave(self, request: JobRequest) -> None:
-        """Break up the convoy of a job that ends without a result, or does not start here."""
+        """Break up the convoy of a job that does not start here."""
         request.place = None
         if (convoy := self._convoy_of.pop(request, None)) is not None and not convoy.is_broken:
             convoy.break_up()
@@ -118,7 +118,7 @@ class Convoys:
             self.worker.wake()  # A drain may be waiting for them.
 
     def prepare_result(self, request: JobRequest) -> Convoy:
-        """Handle a job that has returned. `Convoy.advance` must follow, once its key is free."""
+        """Handle a job that has run. `Convoy.advance` must follow, once its key is free."""
         convoy = self._convoy_of.pop(request)
         request.place = None
         now = trio.current_time()
@@ -131,7 +131,7 @@ class Convoys:
             self._invite(request.sender)
             for function in convoy.functions:
                 if function is not self:
-                    function.send_back([])
+                    function._sessions.send_delayed_results()
         return convoy
 
     def _delay_result(self, request: JobRequest, now: float) -> None:

@@ -67,7 +67,7 @@ class Burst:
     def __init__(self, cluster, caller, owner):
         self._cluster = cluster
         self._link = (caller.name, owner.name)
-        self._caller = caller
+        self.caller = caller
         self.outcomes = {}
         self.scopes = defaultdict(trio.CancelScope)
 
@@ -81,7 +81,7 @@ class Burst:
     async def _call(self, function, key, number):
         with self.scopes[number]:
             try:
-                self.outcomes[number] = await self._caller.run(function, key, number)
+                self.outcomes[number] = await self.caller.run(function, key, number)
             except Exception as error:
                 self.outcomes[number] = error
 
@@ -227,6 +227,36 @@ async def test_hand_over_in_a_convoy_fails_no_call(autojump_clock, leave):
         assert on_first == list(range(6))
 
 
+async def test_drain_does_not_repeat_a_call_whose_result_has_waited(autojump_clock):
+    async def begin_to_drain():
+        cluster.nursery.start_soon(cluster.workers[0].drain)
+        await trio.sleep(RESULT_DELAY / 2)
+
+    service = Service()
+    f, g = service.functions
+    service.actions[2] = begin_to_drain
+    async with open_burst(service, "abc") as (cluster, key, burst):
+        await burst.start(key, [f, f, g])
+        await burst.hop(3)
+        await burst.finish()
+        assert service.started == [0, 1, 2]
+
+
+async def test_redirected_convoy_keeps_its_order(autojump_clock):
+    service = Service()
+    f, g = service.functions
+    async with open_burst(service, "abc") as (cluster, key, burst):
+        a, b, c = cluster.workers
+        for other_key in (key_of(b, a, c), key_of(c, a, b)):
+            await service.warm_up(burst.caller, other_key)
+        await burst.start(key, [f, f, g] * 5)
+        await burst.hop(2)
+        await a.cordon()
+        await burst.finish()
+        assert service.started == list(range(15))
+        assert not burst.failed()
+
+
 async def test_cancelled_follower_does_not_run(autojump_clock):
     service = Service()
     service.actions[2] = partial(trio.sleep, 0.01)
@@ -298,7 +328,7 @@ async def test_followers_do_not_keep_other_keys_from_free_slots(autojump_clock):
     async with open_burst(service) as (cluster, key, burst):
         await burst.start(key, [f] * 20)
         await burst.hop(2)
-        cluster.nursery.start_soon(burst._caller.run, f, "another key", 99)
+        cluster.nursery.start_soon(burst.caller.run, f, "another key", 99)
         await wait_all_tasks_blocked()
         await burst.hop()
         assert 99 in service.started
