@@ -241,14 +241,23 @@ class RemoteFunction[**P, Result]:
         result: Result
         if self._serve_options.batch is not None:
             result = call_as_batch(definition.signature, self.implementation, *args, **kwargs)
-        elif self._implementation is None and not definition.has_field_defaults:
-            result = definition.function(*args, **kwargs)
-        elif not kwargs and len(args) == definition.full_count:  # The fast path: no defaults apply.
-            result = self.implementation(*args)
+            return result
+
+        positional: Any = args
+        keywords: Any = kwargs
+        if self._implementation is None and not definition.has_field_defaults:
+            function = definition.function
         else:
-            definition.signature.check_binding(args, kwargs)
-            positional, keywords = definition.signature.with_defaults(args, kwargs)
-            result = self.implementation(*positional, **keywords)
+            function = self.implementation
+            if kwargs or len(args) != definition.full_count:  # Otherwise, no defaults apply.
+                definition.signature.check_binding(args, kwargs)
+                positional, keywords = definition.signature.with_defaults(args, kwargs)
+
+        shards: Any = definition.shards
+        if shards is not None and definition.is_transaction:
+            result = shards._call_directly(definition.label, function, positional, keywords)
+        else:
+            result = function(*positional, **keywords)
         return result
 
     def __repr__(self) -> str:

@@ -1,6 +1,8 @@
 """`Stored`, the declaration that callers and workers share."""
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, Final, NoReturn, Optional, overload
 
 from barnacle_trio._base.errors import ConfigurationError
@@ -10,7 +12,7 @@ from barnacle_trio._calls.remote.function import Definition, RemoteFunction
 from barnacle_trio._calls.remote.source import Source
 from barnacle_trio._calls.shards.declaration import Shards
 from barnacle_trio._calls.shards.keys import describe_key
-from .draft import ABSENT, Draft, current_draft
+from .draft import ABSENT, Draft, current_draft, savepoint
 from .states import StateCodec
 
 
@@ -33,8 +35,10 @@ class Stored[Key, State](Shards[Key]):
     ``del``, `get` and `setdefault`. Changes in place are saved too. ``del`` also cancels the key's
     timers. Any other use raises `RuntimeError`. A state may have up to 256 KiB.
 
-    Only an exception that ends the call undoes anything. One that the function catches does not,
-    even if it comes from another stored function that it has called directly.
+    A function may call another one directly, which then joins its transaction. If that one raises,
+    its changes are undone, even if the exception is caught. That is impossible if it has changed in
+    place a state that was read before, so the whole call then fails. An exception that is caught
+    within one function, or by its decorator, undoes nothing.
 
     A call from a transaction, or from a task that it starts, may read stored keys, but fails if it
     would change one. Use `call_soon` for that.
@@ -45,7 +49,7 @@ class Stored[Key, State](Shards[Key]):
 
     Args:
       name: identifies these keys in the cluster and in the database.
-      key_type: as for `Shards`.
+      key_type: as for `Shards`. A worker does not start if the saved keys have another type.
       state_type: any annotation that a remote function's parameter may have.
 
     Raises:
@@ -117,6 +121,19 @@ class Stored[Key, State](Shards[Key]):
                 "another key with node.run(), or change it with call_soon()"
             )
         return draft
+
+    def _call_directly(
+        self, label: str, function: Callable[..., Any], args: Any, kwargs: Any
+    ) -> Any:
+        """Run one of its functions as a part of the current transaction, if there is one."""
+        call = partial(function, *args, **kwargs)
+        if current_draft() is None:
+            return call()
+        if iscoroutinefunction(function):
+            return _await_directly(label, call)
+        with savepoint(label):
+            result = call()
+        return _await_directly(label, lambda: result) if iscoroutine(result) else result
 
     def __contains__(self, key: Key) -> bool:
         return self._draft_for(key).has_state
@@ -204,3 +221,8 @@ class Stored[Key, State](Shards[Key]):
             is_watch=shards is not None,
         )
         return RemoteFunction(definition)
+
+
+async def _await_directly(label: str, call: Callable[[], Awaitable[Any]]) -> Any:
+    with savepoint(label):
+        return await call()

@@ -1,5 +1,7 @@
 """What a function sees of its key, and all that it changes. Only a save makes any of it real."""
 
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
 from functools import cached_property
 from typing import Any
 
@@ -25,6 +27,7 @@ class Draft:
       encoded: the state to save. `seal` sets it.
       ended: the ids of the key's planned calls that the save deletes.
       is_unreadable: whether the function has met a state that its class cannot load.
+      savepoints: those of the direct calls that are running.
     """
 
     def __init__(
@@ -40,6 +43,7 @@ class Draft:
         self.ends_timers = False
         self.is_unreadable = False
         self.is_over = False
+        self.savepoints: list[Savepoint] = []
 
         self._codec = codec
         self._is_nested = is_nested
@@ -47,6 +51,7 @@ class Draft:
         self._unknown: Fields = {}
         self._planned_bytes = 0
         self._as_loaded: bytes | None = None  # Only for a nested call.
+        self._spoiled_by: str | None = None  # The function whose changes could not be undone.
 
     # -- the state --------------------------------------------------------------------------------
 
@@ -101,11 +106,48 @@ class Draft:
         if self.plans.pop(timer, None) is None:
             self.ended.append(timer)
 
+    # -- direct calls -----------------------------------------------------------------------------
+
+    def mark(self) -> tuple[Any, ...]:
+        """Return what `undo` needs."""
+        plans = dict(self.plans), list(self.ended), self.ends_timers, self._planned_bytes
+        return self._snapshot(), (self._state, self._unknown, self._spoiled_by), plans
+
+    def undo(self, mark: tuple[Any, ...], label: str, *, is_shared: bool) -> None:
+        """Go back to a mark. If that is impossible, make sure that nothing is saved.
+
+        A copy cannot replace a state that was changed in place, because the caller may go on
+        changing the original. Nor can we tell the function's changes from those of another task.
+        """
+        snapshot, state, plans = mark
+        if not is_shared:
+            self._state, self._unknown, self._spoiled_by = state
+            self.plans, self.ended, self.ends_timers, self._planned_bytes = plans
+        if self._snapshot() != snapshot:
+            self._spoiled_by = label
+
+    def _snapshot(self) -> object:
+        """Return a value that differs after any change."""
+        data = self.stored if self._state is _UNREAD else None
+        if self._state is not _UNREAD and self._state is not ABSENT:
+            try:
+                _term, data = self._codec.dump(self._state, self._unknown)
+            except Exception:  # It need not be valid before the end.
+                return object()
+        return data, len(self.plans), self._planned_bytes, len(self.ended), self.ends_timers
+
     # -- the end ----------------------------------------------------------------------------------
 
     def seal(self) -> None:
         """Encode the state, now that the function has returned. An error fails the call."""
         self.is_over = True
+        if self._spoiled_by is not None:
+            raise RuntimeError(
+                f"{self._spoiled_by}() has raised after a change to the key "
+                f"{describe_key(self.key)} of {self.name!r} that cannot be undone by itself, and "
+                "its caller has caught that, so nothing has changed: let the function check before "
+                "it changes the state in place, and make such direct calls one at a time"
+            )
         if self._state is _UNREAD:
             self.encoded, is_changed = self.stored, False
         else:
@@ -134,8 +176,48 @@ class Draft:
         return error._prepend_name(f"{self.name}[{describe_key(self.key)}]").with_traceback(None)
 
 
+class Savepoint:
+    """Encloses a direct call of a stored function, and undoes its changes if it raises.
+
+    Attributes:
+      is_shared: whether code outside that call has used the draft meanwhile.
+    """
+
+    def __init__(self, draft: Draft, label: str) -> None:
+        self.is_shared = False
+        self._draft = draft
+        self._label = label
+        self._mark = draft.mark()
+        self._outer = _enclosing.get()
+
+    def __enter__(self) -> None:
+        self._draft.savepoints.append(self)
+        _enclosing.set((*self._outer, self))
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        _enclosing.set(self._outer)
+        self._draft.savepoints.remove(self)
+        if error is not None and not self._draft.is_over:
+            self._draft.undo(self._mark, self._label, is_shared=self.is_shared)
+
+
+_enclosing: ContextVar[tuple[Savepoint, ...]] = ContextVar("enclosing savepoints", default=())
+
+
+def savepoint(label: str) -> AbstractContextManager[None]:
+    """Return a `Savepoint` if the current code belongs to a transaction."""
+    draft = current_draft()
+    return nullcontext() if draft is None else Savepoint(draft, label)
+
+
 def current_draft() -> Draft | None:
     """Return the draft of the transaction to which the current code belongs, while that runs."""
     holder = current_holder.get()
     steps = None if holder is None else holder.steps
-    return None if steps is None or steps.draft.is_over else steps.draft
+    if steps is None or steps.draft.is_over:
+        return None
+
+    draft: Draft = steps.draft
+    for running in draft.savepoints:
+        running.is_shared |= running not in _enclosing.get()
+    return draft

@@ -7,6 +7,7 @@ from typing import Any
 import trio
 
 from barnacle_trio._base.background import open_background
+from barnacle_trio._base.errors import ConfigurationError
 from barnacle_trio._base.names import NodeName
 from barnacle_trio._base.validation import is_local
 from barnacle_trio._calls.jobs.protocol import SCOPE
@@ -16,10 +17,13 @@ from barnacle_trio._calls.remote.protocol import PLANNED
 from barnacle_trio._calls.remote.serving import FunctionServer
 from barnacle_trio._calls.shards.keys import MAX_KEY_BYTES
 from barnacle_trio._calls.shards.owner import ShardOwner
+from barnacle_trio._conversion.hints import name_of
 from barnacle_trio.etf import DecodeError
-from .databases.interface import Change, Plan
+from .databases import statements
+from .databases.interface import Change, Plan, StoreError
 from .declaration import Stored
 from .grants import HOLDS, Grants, Identity, Send
+from .maintenance import attempt
 from .runner import Runner
 from .store import Store
 from .watchers import MAX_WATCHERS, Watchers
@@ -61,6 +65,7 @@ class ServedKeys:
     ) -> None:
         """Own shards, run their planned calls, and serve the two streams, until cancelled."""
         stored = self._stored
+        await self._check_key_type()
         # The limit on watchers is a refusal, so a few more must get a slot to be told.
         watch = stored.watch.implement(self.watchers.watch, max_concurrent=MAX_WATCHERS + 100)
         async with (
@@ -73,6 +78,24 @@ class ServedKeys:
             nursery.start_soon(self.runner.run)
             task_status.started(self)
             await trio.sleep_forever()
+
+    async def _check_key_type(self) -> None:
+        """With another type, each key would seem to have no state, and start anew.
+
+        One key that fits is enough, because a type may lose values, as an enum may lose a member.
+        """
+        database, query = self.store.database, statements.SAMPLE_KEYS
+        try:  # The store's own connections end with the node, which may close during this start.
+            rows = await attempt(database, lambda connection: connection.query(query, self.name))
+        except StoreError as error:
+            raise ConfigurationError(str(error)) from None
+        has_states = any(has_state for _key, has_state in rows)
+        if has_states and not any(self._is_key(key) for key, _has_state in rows):
+            raise ConfigurationError(
+                f"the states of {self.name!r} in {database.label} were saved with another key_type "
+                f"than {name_of(self._stored.key_type)}, so no call would find them: restore that "
+                "type, or scan them into a Stored with a new name"
+            )
 
     @trio.lowlevel.enable_ki_protection
     async def _serve_scans(self, server: FunctionServer) -> None:
@@ -142,7 +165,7 @@ class ServedKeys:
                 self.runner.notify(key, function[: 4 * MAX_NAME_CHARS].decode(errors="replace"))
 
     def _is_key(self, encoded: bytes) -> bool:
-        """The runner puts these bytes into a request, so they must be exactly one key."""
+        """Return whether these bytes are exactly one key, as the runner needs for a request."""
         keys = self._stored._keys
         try:
             return len(encoded) <= MAX_KEY_BYTES and keys.locate(keys.decode(encoded))[1] == encoded

@@ -69,7 +69,8 @@ async def test_statements_read_few_rows(store, is_timer):
         "load another key": lambda: connection.load([Query("w", b"cold", 0, b"receipt", NOW)]),
         "save": lambda: connection.save([Change("w", b"5", 1, 1, b"", ends_timers=True)]),
         "look": lambda: connection.look(0.0, [Query("w", b"5")]),
-        "scan": lambda: connection.query(statements.STATES, "w", b"5", 10),
+        "scan": lambda: connection.scan("w", b"5", 10, 1000),
+        "sample": lambda: connection.query(statements.SAMPLE_KEYS, "w"),
         "search": search,
         "postpone": postpone,
     }

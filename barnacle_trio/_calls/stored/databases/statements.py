@@ -14,6 +14,7 @@ PostgreSQL, which could otherwise expect to need all matching rows, and sort the
 MAX_COUNTED = 10_000  # Counting more would make a backlog slow down its own cure.
 MAX_MOVED = 10_000  # by one postponement. The others still wait, but each search passes over them.
 SWEEP_ROWS = 1000
+SAMPLE_ROWS = 20
 
 
 def _of_key(name: str, key: str) -> str:
@@ -105,6 +106,14 @@ ANY_DUE_CALL = f"""
 STATES = """
     SELECT key, state FROM barnacle_states
     WHERE name = ?1 AND key > ?2 AND state IS NOT NULL ORDER BY key LIMIT (SELECT ?3)
+"""
+
+# Takes a name, and returns its first and last keys, each with whether it has a state. Skipping the
+# deleted keys could mean reading millions of rows.
+_KEYS = "SELECT key, state IS NOT NULL FROM barnacle_states WHERE name = ?1 ORDER BY key"
+SAMPLE_KEYS = f"""
+    SELECT * FROM ({_KEYS} LIMIT (SELECT {SAMPLE_ROWS})) AS first_keys
+    UNION ALL SELECT * FROM ({_KEYS} DESC LIMIT (SELECT {SAMPLE_ROWS})) AS last_keys
 """
 
 
