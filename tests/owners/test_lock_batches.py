@@ -36,6 +36,40 @@ async def test_many_locks_take_few_messages(network, autojump_clock):
         assert sum(connection.sent_messages for connection in a._runtime.peers) < 100
 
 
+async def test_locks_that_are_refused_together_retry_together(network, autojump_clock):
+    taken = []
+
+    async def hold(number):
+        async with a.lock(number):
+            await trio.sleep(3)
+
+    async def take(number):
+        async with waiter.lock(number):
+            taken.append(number)
+
+    # Nobody asks a hidden node for a grant, so it does not know the holder, and has to poll.
+    async with network.open_node(A) as a, network.open_node(B, hidden=True) as waiter:
+        async with trio.open_nursery() as nursery:
+            for number in range(100):
+                nursery.start_soon(hold, number)
+            await trio.sleep(1)
+            await waiter.connect(A)
+            for number in range(100):
+                nursery.start_soon(take, number)
+
+        assert len(taken) == 100
+        assert waiter._runtime.peers.get(A).sent_messages < 500
+
+
+async def test_each_step_draws_a_new_retry_delay(a):
+    driver = a._runtime.cluster.driver
+    jitters = set()
+    for _ in range(3):
+        with driver:
+            jitters.add(driver._jitter())
+    assert len(jitters) == 3
+
+
 async def test_single_release_is_sent_before_the_task_continues(a, b):
     await a.connect(B)
     await wait_all_tasks_blocked()  # The greetings leave a deferred frame, for the next write.

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Protocol, cast
 
 import trio
@@ -82,7 +83,10 @@ class Driver:
     ) -> None:
         self.processes = processes
         self.log = RateLimitedLogger(logger)
-        self.machine = Machine(_describe_node(manager), random.random)
+        # Claims that fail in one step get the same random delay, so that their retries share a
+        # batch. Otherwise, each of a thousand shards would send its own message to every peer.
+        self._jitter = cache(random.random)
+        self.machine = Machine(_describe_node(manager), self._jitter)
         self.listings = Listings(self._on_listing)
         self.search = PeerSearch(self.machine, manager, dialler)
         # These are called when `Machine.standing` has changed, or a lost peer has gone.
@@ -122,6 +126,7 @@ class Driver:
             self._is_findable(),
             frozenset(filter(self._dialler.is_accepted, self.machine.quorum.awaited)),
         )
+        self._jitter.cache_clear()
         self.machine.begin(trio.current_time(), situation)
         return self.machine
 
