@@ -30,7 +30,7 @@ async def transfer(owner: str, to: str, cents: int) -> None:
 
 @remote(shards=wallets)
 async def credit(owner: str, cents: int) -> int:
-    """Like `deposit`, but without a thread, which a mock clock would not wait for."""
+    """Like `deposit`, but without a thread."""
     return deposit(owner, cents)
 
 
