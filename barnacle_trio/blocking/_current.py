@@ -69,8 +69,8 @@ class _NodeClient(Client):
     def run(self, function: RemoteFunction[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Like `Client.run`, for a served function that makes a nested call.
 
-        The function gives up its concurrency slot while it waits. Only a Trio task can wait to get
-        the slot back, so the call runs in one.
+        The function gives up its concurrency slot while it waits. The call runs in a Trio task,
+        which waits to get the slot back.
         """
         loop = self._loop()
         with loop.run_as_caller(Call, loop.get_caller(), "run", function, args, kwargs) as call:

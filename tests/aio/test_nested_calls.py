@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from barnacle_trio import RemoteError, remote
+from barnacle_trio.aio._guest import GuestRun
 from barnacle_trio.testing import open_memory_nodes
 from tests.aio.loops import in_loop
 
@@ -198,3 +199,17 @@ async def test_concurrent_nested_calls_get_the_slot_back_once():
         await call
 
         assert worker.order == ["occupant", "nesting"]
+
+
+@in_loop
+async def test_nested_call_starts_no_trio_task(monkeypatch):
+    async with open_worker() as worker:
+
+        async def nesting():
+            await worker.node.run(worker.ping)
+
+        with monkeypatch.context() as patch:
+            patch.delattr(GuestRun, "start")
+            await worker.start(nesting)
+
+        assert worker.order == ["nesting"]

@@ -1,11 +1,13 @@
 """Lets a running job give up its slot while it waits for the nested jobs that it submits."""
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from threading import get_ident
 from typing import Protocol
+
+import trio
 
 from barnacle_trio._base.task_context import detach_decimal_context, held_locks
 from barnacle_trio._execution.running import RunningCall, current_call, thread_released
@@ -17,7 +19,9 @@ class SlotHolder(Protocol):
     """Has the slot of a call. ``holds_lock`` says if the waiting task has a cluster-wide lock."""
 
     def release_slot(self, holds_lock: bool) -> None: ...
-    async def reacquire_slot(self, call: FunctionCall, holds_lock: bool) -> None: ...
+    def request_slot(
+        self, call: FunctionCall, holds_lock: bool, wake: Callable[[], object]
+    ) -> None: ...
 
 
 class FunctionCall(RunningCall):
@@ -96,4 +100,15 @@ async def slot_released() -> AsyncIterator[None]:
         try:
             yield
         finally:
-            await job.turn.reacquire_slot(job, bool(held_locks.get()))  # noqa: ASYNC102 - shields
+            await _reacquire_slot(job)  # noqa: ASYNC102 - shields
+
+
+@trio.lowlevel.enable_ki_protection  # An interrupt inside `Event.wait` would corrupt Trio.
+async def _reacquire_slot(job: FunctionCall) -> None:
+    has_slot = trio.Event()
+    job.turn.request_slot(job, bool(held_locks.get()), has_slot.set)
+
+    # The wait is shielded, because a job can catch a timeout around its nested job and go on.
+    if not has_slot.is_set():
+        with trio.CancelScope(shield=True):
+            await has_slot.wait()
