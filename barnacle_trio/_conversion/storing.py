@@ -31,11 +31,23 @@ def with_private_attributes(record: RecordClass, cls: Any) -> RecordClass:
     fields = {field.name for field in record.fields}
     if is_model(cls) and not is_sqlmodel(cls):  # SQLAlchemy keeps its own state in each row.
         of_model = _ModelAttributes(cls, fields, is_stored=True)
-        return dataclasses.replace(record, other_attributes=of_model, may_change_fields=True)
+        return dataclasses.replace(record, other_attributes=of_model)
     if is_model(cls) or dict in record.classes or issubclass(cls, BaseException):
         return record
     attributes = OtherAttributes.of(cls, fields, is_stored=True)
     return dataclasses.replace(record, other_attributes=attributes)
+
+
+def checking_attributes(model: Conversion, attributes: OtherAttributes) -> Conversion:
+    """Wrap the conversion of a model, whose own check looks only for extra fields."""
+    dump_fields = model.dump
+
+    def dump(value: Any) -> Any:
+        term = dump_fields(value)
+        attributes.check(value)
+        return term
+
+    return dataclasses.replace(model, dump=dump)
 
 
 def refusing_subclasses(container: Conversion) -> Conversion:

@@ -12,6 +12,8 @@ import pydantic
 import pytest
 
 from barnacle_trio import RemoteError, Stored, current_node, remote
+from barnacle_trio._calls.stored.states import StateCodec
+from barnacle_trio._conversion import rebuilding
 
 
 class Version:
@@ -197,6 +199,25 @@ async def test_private_attribute_that_would_be_lost_fails_the_call(memory_cluste
 
     with pytest.raises(RemoteError, match="_count: this attribute is not a field"):
         await version.run(count)
+
+
+def test_reading_a_plain_model_builds_no_copy(monkeypatch):
+    class Order(pydantic.BaseModel):
+        lines: list[BareModel]
+
+    codec = StateCodec(Order)
+    order = Order(lines=[BareModel(name="a")])
+    data = codec.encode(order, {}, None)
+    monkeypatch.delattr(rebuilding, "_compare")
+    assert codec.encode(order, {}, data) == data
+
+
+async def test_extra_field_of_a_model_fails_the_call(memory_cluster):
+    class Open(pydantic.BaseModel, extra="allow"):
+        name: str
+
+    with pytest.raises(RemoteError, match='the extra field "rank" would be lost'):
+        await Version(memory_cluster, Open).put(Open(name="a", rank=7))
 
 
 async def test_attributes_that_a_load_restores_are_fine(memory_cluster):
