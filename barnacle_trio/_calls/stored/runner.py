@@ -5,6 +5,7 @@ snapshot with the key's version, and deletes that call in its save. So trying a 
 early or on two workers does no harm.
 """
 
+import logging
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ import trio
 
 from barnacle_trio._base.errors import ProcessDown, RemoteError, printable
 from barnacle_trio._base.formatting import cut_middle
+from barnacle_trio._base.logs import RateLimitedLogger
 from barnacle_trio._base.rates import backoff
 from barnacle_trio._calls.jobs.job import Overloaded, take_result
 from barnacle_trio._calls.remote.call import RawCall
@@ -27,6 +29,8 @@ from barnacle_trio._calls.shards.protocol import Address
 from barnacle_trio.etf._terms import Encoded
 from .databases.interface import Query, StoreError
 from .store import Postponement, Store
+
+logger = logging.getLogger("barnacle_trio.node")
 
 # All times are in seconds.
 
@@ -74,6 +78,7 @@ class Runner:
         self._caller = caller
         self._functions = functions
         self._get_shards = get_shards
+        self._log = RateLimitedLogger(logger, interval=MAX_POSTPONEMENT)
         self._nursery: trio.Nursery | None = None
         self._tries: dict[bytes, _Try] = {}
         # Calls and timers have a search each, so that a flood of one kind cannot delay the other.
@@ -176,6 +181,7 @@ class Runner:
             error = (
                 f"{self._caller.host.name} does not serve this function: serve it, or drop the call"
             )
+            self._log.warning("a planned call of %s() is postponed: %s", printable(function), error)
             return await postpone(error)
 
         request = {ARGS: [Encoded(address.key)], PLANNED: True}

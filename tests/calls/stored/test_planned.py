@@ -250,7 +250,7 @@ async def test_endless_loop_and_failing_calls_delay_no_other(memory_cluster, aut
         await until_state(node, logs, "log", ["timer"])
 
 
-async def test_call_waits_for_a_function_that_was_removed(memory_cluster, autojump_clock):
+async def test_call_waits_for_a_function_that_was_removed(memory_cluster, autojump_clock, caplog):
     old = await memory_cluster.worker("old", read, report)
     await old.run(report, "acme", "log", ["line"])
     await trio.sleep(100)
@@ -264,6 +264,7 @@ async def test_call_waits_for_a_function_that_was_removed(memory_cluster, autoju
 
     new = await memory_cluster.worker("new", moved)
     await until_state(new, logs, "log", ["line!"])
+    assert "is postponed: " in caplog.text
 
 
 async def test_call_that_hangs_is_postponed(memory_cluster, autojump_clock):
