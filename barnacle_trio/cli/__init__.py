@@ -186,7 +186,7 @@ def completion(shell: Shell | None = None, /) -> None:
 
 @app.command
 async def demo(*, plain: Flag = False) -> None:
-    """Watch a three-node cluster lose a node and move its keys (takes about 20 seconds).
+    """Watch a three-node cluster lose a node, move its keys and keep a balance (about 20 seconds).
 
     The demo uses only loopback, runs its own port mapper and cleans up after itself. The exit
     code is 0 if the cluster healed each time.

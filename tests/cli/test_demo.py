@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from barnacle_trio.cli import _demo
+from barnacle_trio.cli._console import CommandError
 from barnacle_trio.cli._demo import open_cluster
 from tests.support.cli_lab import assert_fails, running
 from tests.support.platforms import posix_signal
@@ -19,6 +20,7 @@ from tests.support.process import KILL_SIGNAL, until_gone
 TITLES = (
     "A cluster that heals itself",
     "Three processes start",
+    "alice deposits 500 in her wallet",
     "acorn is killed (SIGKILL)",
     "acorn is restarted",
     "acorn is frozen (SIGSTOP)",
@@ -62,19 +64,41 @@ async def check_demo(*options, terminal=False):
     assert len(re.findall(r"healed (?:after )?\d+(?:\.\d)? m?s", text)) == 2
     assert re.search(r"goose and rock report it as silent after \d\.\d s", text)
     assert text.count("they have taken over its keys after") == 2
+    before, after = text.split("acorn is killed (SIGKILL)")
+    assert "acorn owns the wallet: the balance is 500\n" in before
+    assert re.search(r"(goose|rock) now owns the wallet: the balance is still 500\n", after)
     assert text.count("all connected") == 1
     assert "Traceback" not in text
     await until_gone(*pids(text))
 
 
+@pytest.fixture(autouse=True)
+def temporary_folder(tmp_path, monkeypatch):
+    """Where the demos keep their stores. One that is killed cannot delete its own."""
+    folder = tmp_path / "Zoë's files"
+    folder.mkdir()
+    monkeypatch.setenv("TMPDIR", str(folder))
+    return folder
+
+
 @pytest.mark.slow
-async def test_demo_completes(monkeypatch):
+async def test_demo_completes(monkeypatch, temporary_folder):
     """The three demos run concurrently, which also shows that they do not interfere."""
     monkeypatch.setenv("BARNACLE_TLS_CERT", "missing.pem")  # The demo ignores it.
     async with trio.open_nursery() as nursery:
         nursery.start_soon(check_demo)
         nursery.start_soon(check_demo, "--plain")
         nursery.start_soon(lambda: check_demo(terminal=True))
+    assert not list(temporary_folder.iterdir())
+
+
+@pytest.mark.slow
+async def test_wrong_balance_fails_demo(monkeypatch):
+    deposit = _demo.DemoCluster.deposit
+    monkeypatch.setattr(_demo.DemoCluster, "deposit", lambda self, cents: deposit(self, 2 * cents))
+    error = pytest.RaisesExc(CommandError, match="expected a balance of 500, got 1000")
+    with pytest.RaisesGroup(error):
+        await _demo.run_demo(plain=True)
 
 
 @pytest.mark.slow
@@ -87,7 +111,7 @@ async def test_demo_completes(monkeypatch):
         posix_signal("SIGKILL", -9, "acorn is frozen (SIGSTOP)"),
     ],
 )
-async def test_interrupt_leaves_no_process(number, code, when):
+async def test_interrupt_leaves_no_process(number, code, when, temporary_folder):
     async with running("demo", "--plain") as demo:
         await demo.line(when, seconds=_demo.DEMO_TIMEOUT)
         children = pids(demo.out)
@@ -96,6 +120,7 @@ async def test_interrupt_leaves_no_process(number, code, when):
         result = await demo.end(number)
         assert (result.code, result.err) == (code, "")
         await until_gone(*children)
+    assert len(list(temporary_folder.glob("barnacle-demo-*"))) == (code == -9)
 
 
 @pytest.mark.slow
