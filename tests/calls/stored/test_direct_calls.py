@@ -7,8 +7,10 @@ import pytest
 import trio
 
 from barnacle_trio import RemoteError, Stored, call_later, call_soon, cancel_timer, remote
-from tests.calls.stored.bank import BANK, TooPoor, balance, credit, wallets, withdraw
+from tests.calls.stored.bank import BANK, TooPoor, balance, credit, withdraw
 
+# It equals the bank's, but does not claim the names of these tests' functions in that one.
+wallets = Stored("wallets", str, int)
 carts = Stored("carts", str, list[str])
 
 
