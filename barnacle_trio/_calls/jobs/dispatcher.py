@@ -284,6 +284,7 @@ class Dispatcher:
         worker.report = NO_BACKLOG
         worker.sends_ahead = False
         worker.has_replied = False
+        worker.max_followers = 0
         self._grants = [entry for entry in self._grants if entry[0] is not worker]
         self.back_off(worker, now, is_lost=True)
 

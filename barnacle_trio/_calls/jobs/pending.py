@@ -66,6 +66,7 @@ class PendingJob:
     line: Any = None  # Its line in `Routes`, until it leaves that.
     is_behind: bool = False  # Whether an earlier call of that line is unfinished.
     may_join_convoy: bool = False
+    times_followed: int = 0
 
     # The current attempt.
     worker: WorkerLink | None = None

@@ -118,7 +118,8 @@ class BlockTimeouts:
                 if job.address in busy_keys:  # It has waited behind a call that was refused.
                     waits[job] = job.queued_at
                 elif job.worker is not None and job.shed_error is None:
-                    # It is first in its line, so only another caller's call can have its key.
+                    # With a ``start_timeout``, it is no follower. So it is first in its line, and
+                    # only another caller's call can have its key.
                     waits.setdefault(job, job.sent_at)
         return waits
 

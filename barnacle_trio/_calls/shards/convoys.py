@@ -2,7 +2,7 @@
 
 A *convoy* is the first call of a line in `Routes`, and some of the calls behind it, its
 *followers*. They may be calls of several functions. Each is an ordinary job with a *place*: the
-number of the convoy, and its position in it.
+number of the convoy, and its position in it. `followers.py` has the caller's side.
 
 At the owner, a follower has no ticket until the call before it has run. It then asks for one, like
 a call that has just arrived, so no other rule needs to know about convoys. If a call does not start
@@ -12,7 +12,6 @@ sent again, whichever message is lost. A call that has run is never sent again, 
 ``retries`` join no convoy.
 """
 
-import math
 from dataclasses import dataclass, field
 from typing import Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -30,7 +29,11 @@ from .protocol import MAX_FOLLOWERS
 # it would gain nothing, and a crash would leave them in doubt.
 TARGET_SECONDS = 0.02
 MAX_SECONDS = 0.1  # The longest wait of a follower. `run_many` allows for `AHEAD_TIMEOUT`.
-RESULT_DELAY = 0.005  # Seconds for which a result may wait for those of its followers.
+# The same two limits for the bytes of a convoy's results, which must not fill the caller's link.
+TARGET_BYTES = 64 * 1024
+MAX_BYTES = 4 * TARGET_BYTES
+# Seconds for which a result may wait for those of its followers, unless they block the event loop.
+RESULT_DELAY = 0.005
 
 
 class Worker(Protocol):
@@ -49,13 +52,16 @@ class Convoy:
 
     position: int = 0  # All calls before this one have run.
     admitted_at: float = 0.0  # When that one asked for its ticket.
+    result_bytes: int = 0
     is_broken: bool = False
     waiting: dict[int, tuple[Convoys, JobRequest]] = field(default_factory=dict)  # By position.
     functions: list[Convoys] = field(default_factory=list)  # Those that have had one of its jobs.
 
     def advance(self, ended: JobRequest) -> None:
         """Admit the follower of a job that has run, and has released its ticket."""
-        if self.position in self.waiting:
+        if self.result_bytes > MAX_BYTES:
+            self.break_up()
+        elif self.position in self.waiting:
             function, follower = self.waiting.pop(self.position)
             function.worker.admit_follower(follower, ended, self.admitted_at)
 
@@ -78,7 +84,8 @@ class Convoys:
         self._sessions = sessions
         self._table = table
         self._convoy_of: dict[JobRequest, Convoy] = {}
-        self._call_seconds = MovingAverage()  # They include the waits for other callers' calls.
+        # How much of a convoy's targets one call uses, including its wait for other callers' calls.
+        self._share = MovingAverage()
         self._invited = WeakKeyDictionary[SubmitterSession, int]()
         self._has_result_timer = False
 
@@ -111,27 +118,31 @@ class Convoys:
         if (convoy := self._convoy_of.pop(request, None)) is not None and not convoy.is_broken:
             convoy.break_up()
 
-    def send_back(self, followers: list[JobRequest]) -> None:
+    def send_delayed_results(self) -> None:
         self._sessions.send_delayed_results()
+
+    def send_back(self, followers: list[JobRequest]) -> None:
+        self.send_delayed_results()
         if followers:
             self.worker.refuse(followers)
             self.worker.wake()  # A drain may be waiting for them.
 
-    def prepare_result(self, request: JobRequest) -> Convoy:
-        """Handle a job that has run. `Convoy.advance` must follow, once its key is free."""
+    def prepare_result(self, request: JobRequest, size: int) -> Convoy:
+        """Handle a job whose result has ``size`` bytes. `Convoy.advance` must follow."""
         convoy = self._convoy_of.pop(request)
         request.place = None
         now = trio.current_time()
-        self._call_seconds.add(now - convoy.admitted_at)
+        self._share.add(max((now - convoy.admitted_at) / TARGET_SECONDS, size / TARGET_BYTES))
+        convoy.result_bytes += size
         convoy.position += 1
         convoy.admitted_at = now
-        if convoy.position in convoy.waiting:
+        if convoy.position in convoy.waiting and convoy.result_bytes <= MAX_BYTES:
             self._delay_result(request, now)
         else:
             self._invite(request.sender)
             for function in convoy.functions:
                 if function is not self:
-                    function._sessions.send_delayed_results()
+                    function.send_delayed_results()
         return convoy
 
     def _delay_result(self, request: JobRequest, now: float) -> None:
@@ -147,8 +158,7 @@ class Convoys:
 
     def _invite(self, session: SubmitterSession) -> None:
         """Tell a caller how many followers to send, if that has changed much."""
-        seconds = self._call_seconds.value
-        count = int(min(TARGET_SECONDS / seconds if seconds else math.inf, MAX_FOLLOWERS))
+        count = int(1 / max(self._share.value, 1 / MAX_FOLLOWERS))
         invited = self._invited.get(session, 0)
         if abs(count - invited) > invited // 4:
             self._invited[session] = count

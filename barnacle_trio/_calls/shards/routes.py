@@ -7,14 +7,16 @@ import math
 from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import trio
 
 from barnacle_trio._base.containers import BoundedDict
 from barnacle_trio._calls.jobs.pending import PendingJob
+from barnacle_trio._calls.jobs.pipeline import AHEAD_TIMEOUT
 from barnacle_trio._status.conditions import format_duration
 from .declaration import Shards
+from .followers import Behind, Sender
 from .keys import describe_key
 from .protocol import Redirect
 from .view import ShardView
@@ -24,25 +26,18 @@ CAUSE_LIFETIME = 2.0
 MAX_KEY_CAUSES = 1000
 
 
-class Sender(Protocol):
-    """The dispatcher of a call that waits in a line."""
-
-    def on_first(self, job: PendingJob) -> None:
-        """Called when all earlier calls have ended."""
-
-
 @dataclass(slots=True)
-class _Line[S: Sender]:
+class _Line:
     """The unfinished calls of one caller for one key."""
 
     name: Hashable
     active: int = 1  # How many of them may be sent, or have been sent.
-    waiting: OrderedDict[PendingJob, S] | None = None
+    waiting: OrderedDict[PendingJob, Sender] | None = None
     run_time: float = 0.0  # The seconds from sending the last finished call to its result.
     is_overloaded: bool = False  # Whether a call that was sent has timed out.
 
 
-class Routes[S: Sender = Any]:
+class Routes:
     """Chooses the node for each shard, and lets only the first calls for each key go there.
 
     The other calls for a key stay at the caller, or follow in a convoy. So they keep their order
@@ -55,7 +50,7 @@ class Routes[S: Sender = Any]:
         self.view = view
         self._keys = shards._keys
         self._concurrency = shards.concurrency
-        self._lines: dict[Hashable, _Line[S]] = {}
+        self._lines: dict[Hashable, _Line] = {}
         self._workers = view.workers
         self._redirects: dict[int, str] = {}  # By shard, since the view has last changed.
         self._causes: dict[int, tuple[str, float]] = {}  # By shard, with the time of each.
@@ -133,7 +128,7 @@ class Routes[S: Sender = Any]:
 
     # -- when a call goes -------------------------------------------------------------------------
 
-    def enter_line(self, name: Hashable, job: PendingJob, sender: S) -> None:
+    def enter_line(self, name: Hashable, job: PendingJob, sender: Sender) -> None:
         """Add a call to the line ``name``. `leave_line` must follow.
 
         If the call then `PendingJob.is_behind`, its sender is told when that ends.
@@ -150,20 +145,20 @@ class Routes[S: Sender = Any]:
             job.held_until = math.inf
         job.line = line
 
-    def leaders(
-        self, jobs: Iterable[PendingJob]
-    ) -> Iterator[tuple[PendingJob, Iterable[tuple[PendingJob, S]]]]:
+    def leaders(self, jobs: Iterable[PendingJob]) -> Iterator[tuple[PendingJob, Behind]]:
         """Yield the jobs that may lead a convoy, each with the calls that wait behind it."""
         for job in jobs if self._concurrency == 1 else ():
-            line: _Line[S] | None = job.line
+            line: _Line | None = job.line
             if line is None or not line.waiting or job.is_behind:
                 continue
-            if job.may_join_convoy and not line.is_overloaded:
+            # Calls that are about to time out stay here, where `_advance` can pass over them.
+            is_late = line.is_overloaded and job.deadline < job.sent_at + AHEAD_TIMEOUT
+            if job.may_join_convoy and not is_late:
                 yield job, line.waiting.items()
 
     def leave_line(self, job: PendingJob) -> None:
         """Remove a call that has ended, or that later calls may overtake. Repeats do nothing."""
-        line: _Line[S] | None = job.line
+        line: _Line | None = job.line
         if line is None:
             return
 
@@ -176,7 +171,7 @@ class Routes[S: Sender = Any]:
             self._advance(line, line.waiting, job)
 
     def _advance(
-        self, line: _Line[S], waiting: OrderedDict[PendingJob, S], ended: PendingJob
+        self, line: _Line, waiting: OrderedDict[PendingJob, Sender], ended: PendingJob
     ) -> None:
         now = trio.current_time()
         if ended.attempt and now >= ended.deadline:

@@ -17,6 +17,7 @@ from barnacle_trio._calls.jobs.submitter import Submitter
 from barnacle_trio.etf import DecodeError, Pid
 from barnacle_trio.etf._terms import Encoded
 from .dispatcher import KeyedDispatcher
+from .followers import form_convoys
 from .protocol import (
     DEADLOCK,
     DEADLOCK_MESSAGE,
@@ -92,7 +93,7 @@ class KeyedSubmitter(Submitter):
         if jobs and (view is not self._view.workers or jobs[0].sent_at >= until):
             self._send_workers(worker)
             self._told[worker.pid] = (self._view.workers, jobs[0].sent_at + WORKERS_INTERVAL)
-        followers = self._dispatcher.form_convoys(jobs, worker.node)
+        followers = form_convoys(self._dispatcher.routes.leaders(jobs), worker.node)
         Submitter.send_jobs(self, worker, grant, jobs)
         for (dispatcher, its_worker), its_jobs in followers.items():
             dispatcher.send_followers(its_worker, its_jobs)

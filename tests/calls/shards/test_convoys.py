@@ -11,7 +11,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from barnacle_trio import Overloaded, ProcessDown, RemoteError, current_node, remote
-from barnacle_trio._calls.shards.convoys import MAX_SECONDS, RESULT_DELAY
+from barnacle_trio._calls.shards.convoys import MAX_SECONDS, RESULT_DELAY, Convoys
 from barnacle_trio._calls.shards.protocol import MAX_FOLLOWERS
 from tests.calls.shards.keyed_cluster import TENANTS, key_of, open_cluster
 
@@ -332,6 +332,57 @@ async def test_followers_do_not_keep_other_keys_from_free_slots(autojump_clock):
         await wait_all_tasks_blocked()
         await burst.hop()
         assert 99 in service.started
+
+
+async def test_large_results_end_a_convoy(autojump_clock):
+    @remote(shards=TENANTS, name="download")
+    async def download(tenant: str, number: int) -> bytes:
+        started.append(number)
+        return bytes(0 if number <= 0 else 100_000)
+
+    started = []
+    service = Service()
+    service.functions = [download]
+    service.served = (download,)
+    async with open_burst(service) as (_cluster, key, burst):
+        started.clear()
+        await burst.start(key, [download] * 20)
+        await burst.hop(3)
+        assert started == [0, 1, 2, 3]
+        await burst.finish()
+        assert started == list(range(20))
+
+
+async def test_calls_do_not_keep_following_to_a_worker_that_forwards_them(
+    autojump_clock, monkeypatch
+):
+    followers = []
+    hold = Convoys.hold
+    monkeypatch.setattr(Convoys, "hold", lambda self, job: followers.append(job) or hold(self, job))
+    service = Service()
+    async with open_cluster() as cluster:
+        a, b = [await cluster.worker(name, *service.served) for name in "ab"]
+        caller = await cluster.caller(peers=[a])
+        await service.warm_up(caller, key_of(a, b))
+        followers.clear()
+        burst = Burst(cluster, caller, a)
+        await burst.start(key_of(b, a), [service.functions[0]] * 30)
+        await burst.finish()
+        assert service.started == list(range(30))
+        assert 0 < len(followers) <= 2 * 30
+
+
+async def test_convoys_go_on_after_a_timeout(autojump_clock):
+    service = Service()
+    f, _g = service.functions
+    service.actions[0] = partial(trio.sleep, 0.06)
+    async with open_burst(service) as (_cluster, key, burst):
+        await burst.start(key, [f.options(timeout=0.05), *[f] * 10])
+        await burst.hop()
+        await trio.sleep(0.07)
+        await burst.hop(4)
+        assert burst.failed(TimeoutError) == [0]
+        assert service.started == list(range(11))
 
 
 @pytest.mark.slow
