@@ -266,7 +266,9 @@ class SubmitterSession:
         request = JobRequest(self.reservation.lane, self, key, argument, size, self._deadline)
         if metadata and type(metadata) is dict:
             request.alone = metadata.get(protocol.ALONE) is True
-            request.is_repeated = metadata.get(protocol.REPEATED) is True
+            # Version 3.0.0 marks a retry only as alone. A newer redirected job has `waited` too.
+            is_older_retry = request.alone and protocol.WAITED not in metadata
+            request.is_repeated = is_older_retry or metadata.get(protocol.REPEATED) is True
             if request.alone and type(waited := metadata.get(protocol.WAITED)) is int:
                 request.waited = protocol.seconds(waited)
             match metadata.get(protocol.CONVOY):

@@ -27,6 +27,7 @@ class Draft:
       encoded: the state to save. `seal` sets it.
       ended: the ids of the key's planned calls that the save deletes.
       is_unreadable: whether the function has met a state that its class cannot load.
+      is_unidentified_retry: whether an earlier attempt may have been saved without a receipt.
       savepoints: those of the direct calls that are running.
     """
 
@@ -42,6 +43,7 @@ class Draft:
         self.ended: list[bytes] = []
         self.ends_timers = False
         self.is_unreadable = False
+        self.is_unidentified_retry = False
         self.is_over = False
         self.savepoints: list[Savepoint] = []
 
@@ -154,6 +156,12 @@ class Draft:
             self.encoded = None if self._state is ABSENT else self._encode()
             is_changed = self.encoded != self._as_loaded
 
+        if self.is_unidentified_retry and (self.encoded != self.stored or self.has_effects):
+            raise RuntimeError(
+                f"a caller has sent a call for the key {describe_key(self.key)} of {self.name!r} "
+                "again without an id, as version 3.0.0 does. An earlier attempt may have been "
+                "saved, so this one has changed nothing: upgrade the caller"
+            )
         if self._is_nested and (is_changed or self.has_effects):
             raise RuntimeError(
                 f"a call that would change the key {describe_key(self.key)} of {self.name!r} was "

@@ -65,6 +65,7 @@ class Transaction:
         self._receipt = Receipt.of(definition, request)
         # An earlier attempt may have saved, or may still do so.
         self._is_repeat = self._receipt is not None and REPEATED in request
+        self.draft.is_unidentified_retry = self._receipt is None and REPEATED in request
 
         self._version = NO_ROW
         self._is_loaded = False  # Otherwise, the version comes from the cache.
