@@ -33,7 +33,7 @@ MAX_SECONDS = 0.1  # The longest wait of a follower. `run_many` allows for `AHEA
 TARGET_BYTES = 64 * 1024
 MAX_BYTES = 4 * TARGET_BYTES
 # Seconds for which a result may wait for those of its followers, unless they block the event loop.
-RESULT_DELAY = 0.005
+RESULT_DELAY = 0.01
 
 
 class Worker(Protocol):
