@@ -1,41 +1,43 @@
 """Handles a rapid series of calls without waking a Trio task.
 
 A call normally takes two passes of Trio's loop: one to send it, and one to read the reply. While
-calls follow each other closely, the idle loop instead waits in a selector of its own, which runs
-the same callbacks directly. Trio's guest mode would save these passes too, but everything that does
-wake a task, such as a stream or `rpc`, would pay for two more thread switches.
+calls follow each other closely, the task that has sent one instead waits in a selector, and runs
+the same callbacks itself. That blocks the loop, but only briefly, and while no other task can run.
+Trio's guest mode would save these passes too, but everything that does wake a task, such as a
+stream or `rpc`, would pay for two more thread switches.
 """
 
 import math
 import selectors
 import socket
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial
 
 import trio
-from outcome import Error
 
 from barnacle_trio._base.net.host_loop import socket_watcher
 from barnacle_trio._base.real_clock import RealClock
 
 # Calls that start within this many seconds form a series. It is also the longest poll, during which
-# Trio notices neither its own I/O nor new deadlines. Waiting for the GIL can take this long too.
+# Trio notices neither its own I/O nor its deadlines. Waiting for the GIL can take this long too.
 POLL_SECONDS = 0.005
-# On Windows, a selector fails with more than 512 sockets.
-MAX_POLLED_SOCKETS = 500
+# On Windows, two simultaneous waits for one socket can get each other's events.
+CAN_POLL = sys.platform != "win32"
 
 _WATCHER_NAME = "watch a socket"
 
 
-class Poller(RealClock, trio.abc.Instrument):
+class Poller(trio.abc.Instrument):
     """Runs a Trio loop, and calls functions in it when sockets are readable, or on `wake`.
 
-    It is the loop's clock because Trio asks the clock how long to sleep exactly when no task can
-    run. It is an instrument in order to learn when that has changed. All methods except `wake` must
-    be called in the loop's thread.
+    It is an instrument in order to learn when a task can run. All methods except `wake` must be
+    called in the loop's thread.
     """
+
+    now = staticmethod(RealClock.now)
 
     def __init__(self) -> None:
         self._selector: selectors.BaseSelector
@@ -60,7 +62,7 @@ class Poller(RealClock, trio.abc.Instrument):
 
             self._wake_socket = sender
             try:
-                trio.run(self._main, main, receiver, on_wake, clock=self, instruments=[self])
+                trio.run(self._main, main, receiver, on_wake, clock=RealClock(), instruments=[self])
             finally:
                 with self._wake_lock:
                     self._wake_socket = None
@@ -101,7 +103,7 @@ class Poller(RealClock, trio.abc.Instrument):
         is_series = self._last_task_at < now - POLL_SECONDS < self._last_call_at
         self._last_call_at = now
         # Besides the socket of `wake`, there must be one that can bring the reply.
-        if is_series and 1 < len(self._scopes) <= MAX_POLLED_SOCKETS:
+        if CAN_POLL and is_series and len(self._scopes) > 1:
             self._poll_until = now + POLL_SECONDS
 
     # -- for `read_via_host_loop` -----------------------------------------------------------------
@@ -120,13 +122,21 @@ class Poller(RealClock, trio.abc.Instrument):
     async def _watch(
         self, fd: int, callback: Callable[[], object], scope: trio.CancelScope
     ) -> None:
-        """Call ``callback`` if the socket becomes readable between two polls."""
+        """Call ``callback`` if the socket becomes readable between two polls, and poll again."""
         with scope:
             # After `remove_reader`, the descriptor may be closed, or belong to another socket.
             while self._scopes.get(fd) is scope:
                 await trio.lowlevel.wait_readable(fd)
                 if self._scopes.get(fd) is scope:
                     callback()
+                    self._poll()
+
+    def _poll(self) -> None:
+        until = self.now() + POLL_SECONDS
+        while (seconds := min(until, self._poll_until) - self.now()) > 0:
+            for key, _events in self._selector.select(seconds):
+                if key.fd in self._scopes:  # An earlier callback may have removed it.
+                    key.data()
 
     # -- for Trio ---------------------------------------------------------------------------------
 
@@ -134,20 +144,3 @@ class Poller(RealClock, trio.abc.Instrument):
         self._poll_until = -math.inf
         if task.name != _WATCHER_NAME:
             self._last_task_at = self.now()
-
-    def deadline_to_sleep_time(self, deadline: float) -> float:
-        now = self.now()
-        if now >= self._poll_until:
-            return deadline - now
-
-        try:
-            self._poll(until=min(now + POLL_SECONDS, deadline))
-        except BaseException as error:  # noqa: ASYNC103 - raised here, it would abandon all tasks
-            trio.lowlevel.current_trio_token().run_sync_soon(Error(error).unwrap)
-        return 0  # The callbacks may have woken tasks or moved deadlines.
-
-    def _poll(self, until: float) -> None:
-        while (seconds := min(until, self._poll_until) - self.now()) > 0:
-            for key, _events in self._selector.select(seconds):
-                if key.fd in self._scopes:  # An earlier callback may have removed it.
-                    key.data()

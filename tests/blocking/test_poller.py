@@ -14,9 +14,10 @@ from barnacle_trio.blocking._call import BlockingJob
 from barnacle_trio.blocking._poller import POLL_SECONDS, Poller
 from tests.blocking.programs import wait_until
 from tests.blocking.worker import count, double, hang
+from tests.support.platforms import needs_posix
 from tests.support.process import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.real_time
+pytestmark = [pytest.mark.real_time, needs_posix("two waits for one socket")]
 
 
 def keep_polling(poller):
@@ -36,16 +37,22 @@ def pair():
         yield ours, theirs
 
 
-def test_reply_in_a_series_needs_no_task(always_series, worker, client, monkeypatch):
-    on_done = BlockingJob._on_done
-    was_in_task = []
+def test_reply_in_a_series_is_read_by_the_task_that_has_sent_the_call(
+    always_series, worker, client, monkeypatch
+):
+    def record(method):
+        original = getattr(BlockingJob, method)
 
-    def record(job, result):
-        was_in_task.append(trio.lowlevel.in_trio_task())
-        on_done(job, result)
+        def wrapper(*args):
+            tasks[method] = trio.lowlevel.current_task()
+            original(*args)
 
-    monkeypatch.setattr(BlockingJob, "_on_done", record)
-    wait_until(lambda: client.run(double, 21) == 42 and not was_in_task[-1])
+        monkeypatch.setattr(BlockingJob, method, wrapper)
+
+    tasks = {}
+    record("_start")
+    record("_on_done")
+    wait_until(lambda: client.run(double, 21) == 42 and tasks["_start"] is tasks["_on_done"])
 
 
 def test_series_beside_streams_timeouts_and_a_restart(always_series, worker, start_worker, client):
@@ -72,11 +79,9 @@ def test_series_beside_streams_timeouts_and_a_restart(always_series, worker, sta
         pytest.param(2, False, 1, False, id="lone call"),
         pytest.param(0.5, True, 1, False, id="busy task"),
         pytest.param(0.5, False, 0, False, id="no connection"),
-        pytest.param(0.5, False, 2, False, id="too many connections"),
     ],
 )
-def test_when_a_call_starts_a_poll(pair, monkeypatch, gap, wakes_task, sockets, polls):
-    monkeypatch.setattr(_poller, "MAX_POLLED_SOCKETS", 2)
+def test_when_a_call_starts_a_poll(pair, gap, wakes_task, sockets, polls):
     poller = Poller()
     now = 0.0
     poller.now = lambda: now
@@ -98,27 +103,28 @@ def test_when_a_call_starts_a_poll(pair, monkeypatch, gap, wakes_task, sockets, 
 
 
 def run_while_polling(poller, action, on_wake=lambda: None, until=trio.sleep_forever):
-    """Run ``await until()``, and call ``action`` as soon as the idle loop starts a poll."""
-    poll = poller._poll
+    """Run ``await until()``, and call ``action`` as soon as a poll starts."""
+    ours, theirs = socket.socketpair()
 
-    def act_and_poll(**arguments):
-        del poller._poll
+    def start_poll():
+        ours.recv(1)
+        keep_polling(poller)
         action()
-        poll(**arguments)
 
     async def main():
+        poller.add_reader(ours.fileno(), start_poll)
         await trio.testing.wait_all_tasks_blocked()
-        poller._poll = act_and_poll
-        keep_polling(poller)
+        theirs.send(b"x")
         with trio.fail_after(WAIT_TIMEOUT):
             await until()
             await trio.lowlevel.checkpoint()  # This fails if only the deadline has ended the poll.
 
-    poller.run(main, on_wake)
+    with ours, theirs:
+        poller.run(main, on_wake)
 
 
 def test_woken_task_ends_the_poll(monkeypatch):
-    monkeypatch.setattr(_poller, "POLL_SECONDS", math.inf)
+    monkeypatch.setattr(_poller, "POLL_SECONDS", 2 * WAIT_TIMEOUT)
     poller = Poller()
     event = trio.Event()
     run_while_polling(poller, poller.wake, on_wake=event.set, until=event.wait)
