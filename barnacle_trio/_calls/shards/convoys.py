@@ -100,9 +100,10 @@ class Convoys:
             self.worker.timers.add(now + MAX_SECONDS, convoy.break_up)
 
         self._convoy_of[request] = convoy
-        if position == convoy.position:
-            convoy.admitted_at = now
-        return position == convoy.position
+        if position != convoy.position:
+            return False
+        convoy.admitted_at = now
+        return True
 
     def hold(self, request: JobRequest) -> bool:
         """Let a follower wait for the call before it. Return False if it must be refused."""
