@@ -158,7 +158,7 @@ class Convoys:
         self._sessions.send_delayed_results()
 
     def _invite(self, session: SubmitterSession) -> None:
-        """Tell a caller how many followers to send, if that has changed much."""
+        """Announce how many followers a caller may send, if that has changed much."""
         count = int(1 / max(self._share.value, 1 / MAX_FOLLOWERS))
         invited = self._invited.get(session, 0)
         if abs(count - invited) > invited // 4:

@@ -131,7 +131,7 @@ class Routes:
     def enter_line(self, name: Hashable, job: PendingJob, sender: Sender) -> None:
         """Add a call to the line ``name``. `leave_line` must follow.
 
-        If the call then `PendingJob.is_behind`, its sender is told when that ends.
+        If it must wait, this sets `PendingJob.is_behind`, and later calls `Sender.on_first`.
         """
         line = self._lines.get(name)
         if line is None:
@@ -147,7 +147,9 @@ class Routes:
 
     def leaders(self, jobs: Iterable[PendingJob]) -> Iterator[tuple[PendingJob, Behind]]:
         """Yield the jobs that may lead a convoy, each with the calls that wait behind it."""
-        for job in jobs if self._concurrency == 1 else ():
+        if self._concurrency > 1:
+            return
+        for job in jobs:
             line: _Line | None = job.line
             if line is None or not line.waiting or job.is_behind:
                 continue

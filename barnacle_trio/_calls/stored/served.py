@@ -80,7 +80,7 @@ class ServedKeys:
             await trio.sleep_forever()
 
     async def _check_key_type(self) -> None:
-        """With another type, each key would seem to have no state, and start anew.
+        """With another type, no call would find its key's state, and each would start without one.
 
         One key that fits is enough, because a type may lose values, as an enum may lose a member.
         """

@@ -14,6 +14,7 @@ from barnacle_trio import Overloaded, ProcessDown, RemoteError, current_node, re
 from barnacle_trio._calls.shards.convoys import MAX_SECONDS, RESULT_DELAY, Convoys
 from barnacle_trio._calls.shards.protocol import MAX_FOLLOWERS
 from tests.calls.shards.keyed_cluster import TENANTS, key_of, open_cluster
+from tests.calls.shards.test_cancellation import cancel_at_each_pass
 
 
 class Refused(Exception): ...
@@ -332,6 +333,26 @@ async def test_followers_do_not_keep_other_keys_from_free_slots(autojump_clock):
         await wait_all_tasks_blocked()
         await burst.hop()
         assert 99 in service.started
+
+
+async def test_cancellation_at_any_pass_leaves_the_key_usable(autojump_clock):
+    async def call(function):
+        await burst.caller.run(function, key, next(numbers))
+
+    async def run():
+        async with trio.open_nursery() as nursery:
+            for function in mix(service, 8):
+                nursery.start_soon(call, function)
+
+    async def check():
+        with trio.fail_after(MAX_SECONDS):
+            await call(service.functions[0])
+        assert service.started == sorted(set(service.started))
+
+    service = Service()
+    numbers = count()
+    async with open_burst(service) as (_cluster, key, burst):
+        await cancel_at_each_pass(run, check)
 
 
 async def test_large_results_end_a_convoy(autojump_clock):
