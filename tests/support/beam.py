@@ -4,6 +4,7 @@ Starting an Erlang VM takes a second of CPU time, but starting a node in a runni
 milliseconds. So VMs are pooled, and each is reset before the next test uses it.
 """
 
+import atexit
 import itertools
 import os
 import subprocess
@@ -150,7 +151,7 @@ class Beam(Program):
 
 
 class PooledVM:
-    """A reusable Erlang VM that serves as the process of a `Program`. It exits when pytest does."""
+    """A reusable Erlang VM that serves as the process of a `Program`."""
 
     def __init__(self, erlang):
         self._popen = subprocess.Popen(
@@ -183,6 +184,16 @@ class PooledVM:
         self._popen.stdin.close()
         self._popen.stdout.close()
         return False
+
+    def stop(self):
+        with self._popen:
+            self.kill()
+
+
+@atexit.register
+def _stop_idle_vms():
+    for vm in itertools.chain(*_idle_vms.values()):
+        vm.stop()
 
 
 @asynccontextmanager
