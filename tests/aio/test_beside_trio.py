@@ -112,6 +112,7 @@ async def error_output(program):
         return (await process.end(None)).err
 
 
+@pytest.mark.slow
 @pytest.mark.real_time
 @pytest.mark.parametrize("client", ["aio", "blocking"])
 async def test_crash_of_trio_at_its_start_is_raised(client):
@@ -136,6 +137,7 @@ except TimeoutError:
     assert "TrioInternalError" in errors.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.real_time
 @pytest.mark.parametrize("client", ["aio", "blocking"])
 async def test_timeout_expires_while_time_is_frozen(client):

@@ -21,6 +21,7 @@ async def child_output(node, nursery, *arguments):
     return result.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_kind", ["aio", "inherited"])
 async def test_forked_child_raises(node, nursery, client_kind):
     output = await child_output(node, nursery, "fork", client_kind, "open")

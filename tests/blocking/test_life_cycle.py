@@ -167,6 +167,7 @@ print(client.run(double, 1))
     assert script.finish() == ["2", "4"]
 
 
+@pytest.mark.slow
 def test_export_at_exit_has_all_calls(worker, start_script):
     script = start_script("""
 from opentelemetry.sdk.metrics import MeterProvider
@@ -251,6 +252,7 @@ print(client.run(double, 3))
     assert script.finish() == ["2", "4", "6"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "second_use",
     [
@@ -285,6 +287,7 @@ reading.wait()
     assert script.finish() == ["42"]
 
 
+@pytest.mark.slow
 @needs_fork
 def test_child_inherits_remembered_nodes(worker, start_script, tmp_path):
     file = tmp_path / "missing" / "nodes.json"

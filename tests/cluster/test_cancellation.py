@@ -97,6 +97,7 @@ async def check_connecting(node, peer, peer_has):
     assert node.nodes.value == {peer}
 
 
+@pytest.mark.slow
 async def test_cancel_connect():
     async with open_nodes(2) as (node, peer):
         await check_connecting(node, peer.name, lambda *nodes: has(peer, *nodes))

@@ -84,6 +84,7 @@ async def test_frozen_node_reconnects(erlang):
 SLOW_CASES = [pytest.param(how, marks=pytest.mark.slow) for how in ("refused", "unanswered")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["left", *SLOW_CASES])
 async def test_reconnect_after_long_absence(how, autojump_clock):
     network = MemoryNetwork()

@@ -193,6 +193,7 @@ def is_accepted(function, *args):
     return True
 
 
+@pytest.mark.slow
 def test_verdict_is_that_of_validate_call(caplog):
     rng = random.Random(1)
     verdicts = []

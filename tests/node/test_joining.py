@@ -314,6 +314,7 @@ async def test_dials_are_delayed_again_after_the_join(autojump_clock, new):
     assert min(dial_times) == pytest.approx(0.3 + 1)
 
 
+@pytest.mark.slow
 async def test_rolling_replacement_has_one_owner_and_loses_no_broadcast(
     autojump_clock, network, nursery
 ):

@@ -376,6 +376,7 @@ def test_retry_delay_is_bounded():
     assert limits.retry_delay(5, 0) == 0
 
 
+@pytest.mark.slow
 async def test_streak_tracking(a, autojump_clock):
     streaks = a._runtime.cluster.locks._streaks
     start = trio.current_time()

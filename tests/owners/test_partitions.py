@@ -103,6 +103,7 @@ async def test_takeover_after_crashes(autojump_clock, open_cluster, crashed, sur
         await expect_takeover(cluster, survivors, AFTER_EXIT)
 
 
+@pytest.mark.slow
 async def test_owner_survives_crash_of_all_others(autojump_clock, open_cluster):
     async with open_cluster("abcde") as cluster:
         for host in "bcde":
@@ -176,6 +177,7 @@ async def test_small_side_stops_first(autojump_clock, open_cluster, cut, small, 
         await expect_takeover(cluster, large, AFTER_SILENCE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("discovery", DISCOVERIES)
 async def test_small_side_stays_stopped(autojump_clock, open_cluster, discovery):
     async with open_cluster("abc", discovery=discovery) as cluster:
@@ -264,6 +266,7 @@ async def test_lock_adds_no_idle_traffic_to_a_listed_pair(autojump_clock):
     assert await count_idle_messages(hold_lock) <= await count_idle_messages(own) + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 4])
 async def test_node_that_changes_sides_and_exits(autojump_clock, open_cluster, delay):
     async with open_cluster("abcd") as cluster:
@@ -276,6 +279,7 @@ async def test_node_that_changes_sides_and_exits(autojump_clock, open_cluster, d
         await expect_takeover(cluster, "cd", AFTER_SILENCE)
 
 
+@pytest.mark.slow
 async def test_owner_on_large_side_continues(autojump_clock, open_cluster):
     async with open_cluster("abcde", owner="e") as cluster:
         cluster.network.split("ab", "cde")

@@ -116,6 +116,7 @@ async def test_single_host_owns_immediately(autojump_clock, open_cluster, name, 
         assert cluster.owners == {name}
 
 
+@pytest.mark.slow
 async def test_node_with_a_new_cookie_waits_for_the_old_one(autojump_clock, open_cluster):
     async with open_cluster() as cluster:
         await cluster.start(B, epmd([B]), cookie="old")
@@ -129,6 +130,7 @@ async def test_node_with_a_new_cookie_waits_for_the_old_one(autojump_clock, open
         assert cluster.owners == {A}
 
 
+@pytest.mark.slow
 async def test_callers_that_vanish_stop_no_worker(autojump_clock, open_cluster):
     async with open_cluster() as cluster:
         for name in D, E:
@@ -143,6 +145,7 @@ async def test_callers_that_vanish_stop_no_worker(autojump_clock, open_cluster):
         assert cluster.owners == {owner}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "remedy"),
     [
@@ -176,6 +179,7 @@ async def test_allow_minority_lets_the_second_of_two_take_over(autojump_clock, o
         assert cluster.owners == {B}
 
 
+@pytest.mark.slow
 async def test_wait_after_an_exit_shows_in_the_log_and_the_status(
     autojump_clock, open_cluster, caplog
 ):

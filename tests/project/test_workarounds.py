@@ -37,6 +37,7 @@ def is_module(name):
     return spec is not None and spec.origin is not None
 
 
+@pytest.mark.slow
 def test_modules_that_strings_name_exist():
     names = [
         (str(path.relative_to(PACKAGE)), name)

@@ -315,6 +315,7 @@ async def partition(network, node, peer):
     await node.connect(peer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", [False, True])
 async def test_loss_is_reported_before_the_next_message(autojump_clock, network, start, hidden):
     node, pubsub, own = await start(A, hidden=hidden)

@@ -187,6 +187,7 @@ def reports_singleton(node):
     return any(text.startswith("the singleton reports has failed") for text in findings(node))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 40])
 async def test_singleton_that_crashes_on_one_node_after_another(after, autojump_clock):
     async with open_memory_nodes(*FIVE_NODES, member=True) as nodes, trio.open_nursery() as nursery:
@@ -202,6 +203,7 @@ async def test_singleton_that_crashes_on_one_node_after_another(after, autojump_
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_short_outage_of_a_singleton_raises_no_alarm(autojump_clock):
     async with open_memory_nodes(*FIVE_NODES, member=True) as nodes, trio.open_nursery() as nursery:
         await start_singletons(nursery, nodes, partial(fail_during, trio.current_time() + 1))
@@ -210,6 +212,7 @@ async def test_short_outage_of_a_singleton_raises_no_alarm(autojump_clock):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_handovers_of_a_singleton_are_not_crashes(autojump_clock):
     async def take_turns(node):
         while True:

@@ -73,6 +73,7 @@ async def test_hidden_node_is_not_advised_to_hide(autojump_clock):
         assert "hidden" not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(2, 50)))
 @pytest.mark.parametrize(
     ("ending", "condition", "pattern"),

@@ -164,6 +164,7 @@ async def test_recovery_from_a_bug_is_logged_once(autojump_clock, a, b, caplog):
     assert caplog.messages.count("[barnacle] discovery works again") == 1
 
 
+@pytest.mark.slow
 async def test_bug_in_every_second_round_does_not_flood_the_log(autojump_clock, a, caplog):
     results = cycle([{"nodes": []}, {}])
 
@@ -178,6 +179,7 @@ async def test_bug_in_every_second_round_does_not_flood_the_log(autojump_clock, 
     assert len(caplog.records) < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage_at", range(600, 900, 50))
 async def test_lasting_outage_after_frequent_crashes_is_logged(
     outage_at, autojump_clock, a, caplog

@@ -185,6 +185,7 @@ async def test_python_and_beam_exchange_peers(erlang):
         assert found.discovery_error is None
 
 
+@pytest.mark.slow
 async def test_dead_seed_does_not_make_discovery_unstable(network, autojump_clock, caplog):
     delays = cycle([5, 0.5])  # The dial outlasts every other round.
 

@@ -20,6 +20,7 @@ def patient_clock(monkeypatch):
     monkeypatch.setattr(mock_clock, "MAX_REAL_TIME", 30)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0, 0.02])
 async def test_timeouts_wait_for_threads(autojump_clock, nursery, seconds):
     def double(number):

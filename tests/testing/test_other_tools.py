@@ -28,6 +28,7 @@ async def run_scenario(*arguments, **variables):
     assert (result.code, result.out) == (0, "passed\n"), result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_use", ["frozen", "unfrozen"])
 async def test_dates_work_during_and_after_a_freeze(first_use):
     require_modules("freezegun")
@@ -48,10 +49,12 @@ async def test_logfire_gets_the_metrics_of_a_reopened_node(tmp_path):
     await run_scenario("logfire_metrics", LOGFIRE_CREDENTIALS_DIR=str(tmp_path))
 
 
+@pytest.mark.slow
 async def test_provider_that_is_set_late_gets_the_metrics_of_a_reopened_node():
     await run_scenario("late_meter_provider")
 
 
+@pytest.mark.slow
 async def test_cookie_variable_and_file_are_compared_without_a_bytes_warning(tmp_path):
     cookie_file = tmp_path / ".erlang.cookie"
     cookie_file.write_text("the-cookie-in-the-file")

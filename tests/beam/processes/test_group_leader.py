@@ -50,6 +50,7 @@ def test_chardata_is_flattened_and_truncated():
     assert len(decode_chardata([120] * 1_000_000)) == group_leader.MAX_REQUEST_CHARACTERS
 
 
+@pytest.mark.slow
 @given(terms())
 def test_every_request_has_a_reply(term):
     for request in (

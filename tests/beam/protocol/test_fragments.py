@@ -268,6 +268,7 @@ def test_overfull_lane_blocks_all_signals():
     assert lanes.finish(large)[-1] == b"anybody"
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(st.randoms(use_true_random=False))
 def test_order_is_kept_per_pair(rng):

@@ -256,6 +256,7 @@ def test_run_jobs_in_asyncio():
     assert sorted(found) == list(range(0, 1000, 2))
 
 
+@pytest.mark.slow
 async def test_jobs_leave_no_garbage(autojump_clock):
     async with open_workers(echo) as (boss, _):
         await results(boss, range(1000))

@@ -84,6 +84,7 @@ async def test_matching_module_is_called(
         assert await caller.run(load(ours, options=our_options).f, 1) == theirs
 
 
+@pytest.mark.slow
 async def test_each_module_gets_its_own_calls(autojump_clock, load, caplog):
     carts, users = load("carts"), load("users")
     async with open_versions(users.f, carts.f) as (caller, _, _):

@@ -44,6 +44,7 @@ def work(started):
     return work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [1.5, 10])
 async def test_one_caller_keeps_the_capacity(autojump_clock, work, load):
     rng = random.Random(1)

@@ -221,6 +221,7 @@ async def test_first_call_waits_for_a_busy_node_to_say_what_it_serves(autojump_c
 # -- lost workers ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("discovery", ["static", "gossip", "seeds"])
 async def test_lost_worker_is_an_error_until_it_returns(autojump_clock, discovery):
     async with open_cluster(discovery=discovery) as (cluster, caller):

@@ -114,6 +114,7 @@ async def test_circle_through_an_entry_and_another_shards_is_refused(autojump_cl
             await a.run(begin, "acme")
 
 
+@pytest.mark.slow
 async def test_long_waits_without_a_circle_end_by_themselves(autojump_clock):
     async with open_mesh(A) as (nursery, a):
         await nursery.start(a.serve, touch, transfer)

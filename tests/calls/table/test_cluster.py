@@ -194,6 +194,7 @@ async def test_call_given_up_just_before_exit_is_counted(autojump_clock, network
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_batches_that_outlast_timeouts_are_marked_and_logged(autojump_clock, caplog):
     async def model(seconds):
         await trio.sleep(sum(seconds))

@@ -612,6 +612,7 @@ async def test_rare_calls_are_marked_from_fifth_failure_until_next_success(
         assert (await diagnose(cluster.caller))[0] == 0
 
 
+@pytest.mark.slow
 async def test_rare_calls_stay_marked_for_as_long_as_they_have_failed(autojump_clock, diagnose):
     async with open_incident() as cluster:
         await cluster.call(1, 0, "unlisted", node=ONE, every=900)  # This one does not count.

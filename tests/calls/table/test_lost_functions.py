@@ -71,6 +71,7 @@ async def crash(network, other, name, *functions):
         await trio.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [send_mail, read_mail])
 async def test_function_of_a_silent_worker_is_marked_for_an_hour(autojump_clock, network, function):
     async with (

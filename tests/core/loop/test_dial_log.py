@@ -35,6 +35,7 @@ def causes(caplog):
     return [line.partition(": ")[2].partition("; retrying")[0] for line in lines]
 
 
+@pytest.mark.slow
 async def test_each_lasting_cause_is_logged_within_a_minute(autojump_clock, caplog):
     expected = [f"cause {number}" for number in range(5)]
     async with open_world(A) as world:
@@ -48,6 +49,7 @@ async def test_each_lasting_cause_is_logged_within_a_minute(autojump_clock, capl
     assert causes(caplog) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "errors",
     [
@@ -69,6 +71,7 @@ async def test_changing_causes_cost_about_15_lines_an_hour(errors, autojump_cloc
         assert causes(caplog)[-1] == "the lasting cause"
 
 
+@pytest.mark.slow
 async def test_limit_outlasts_short_connections(autojump_clock, caplog):
     outages = 60
     async with open_connected(A) as world:
@@ -127,6 +130,7 @@ async def test_no_change_is_logged_after_a_scale_in(answer, expected, autojump_c
     assert causes(caplog) == expected
 
 
+@pytest.mark.slow
 async def test_limit_for_many_absent_peers_takes_precedence(autojump_clock, caplog):
     names = [f"n{number}@10.0.0.1" for number in range(20)]
     transport = FailingTransport(PeerUnreachable(f"port {port}") for port in count())

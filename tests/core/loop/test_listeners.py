@@ -157,6 +157,7 @@ async def test_open_listener_closes_on_exit(autojump_clock):
         assert world.barnacle.status().missed == 0
 
 
+@pytest.mark.slow
 async def test_unread_listener_uses_no_memory(autojump_clock):
     send, receive = trio.open_memory_channel[Event](64)
     transport = FakeTransport(reachable=[A])

@@ -58,6 +58,7 @@ async def dials_within(world, seconds):
     return [name for _time, name in world.transport.dials]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prune_after", "seconds"), [(60, HOUR), (2 * HOUR, 2 * HOUR)])
 async def test_peer_that_left_is_forgotten(autojump_clock, prune_after, seconds):
     async with open_half_broken(PEER, prune_after=prune_after) as world:
@@ -146,6 +147,7 @@ async def test_only_the_latest_lost_peers_are_dialled(autojump_clock, monkeypatc
         assert caplog.messages[-1].endswith("is not reachable; retrying")
 
 
+@pytest.mark.slow
 async def test_node_stops_missing_a_peer_that_never_connected(autojump_clock, single_node):
     source = Source([PEER])
     async with open_barnacle(merge(source, Source([])), single_node, poll_interval=30):

@@ -288,6 +288,7 @@ def nested_that_cannot_start_again():
     return partial(supervise, child, restart_policy=NO_RESTARTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "create_child",
     [

@@ -255,6 +255,7 @@ def no_counters(monkeypatch):
     hide_counters(monkeypatch)
 
 
+@pytest.mark.slow
 @needs_freezing
 @pytest.mark.parametrize("end", ["block", "drain", "disconnect"])
 async def test_busy_peer_gets_everything_without_counters(
