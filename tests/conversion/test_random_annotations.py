@@ -32,7 +32,13 @@ def describe(value):
     return cls, repr(value)
 
 
-@pytest.mark.parametrize("seed", range(scaled(40, 2000)))
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *range(10),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, scaled(40, 2000))),
+    ],
+)
 async def test_values_arrive_with_their_types(seed):
     program = Writer(seed).program()
     print(program)  # A failure shows it.

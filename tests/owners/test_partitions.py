@@ -169,7 +169,9 @@ CUTS = {
 }
 
 
-@pytest.mark.parametrize(("small", "large"), [("a", "bc"), ("ab", "cde")])
+@pytest.mark.parametrize(
+    ("small", "large"), [("a", "bc"), pytest.param("ab", "cde", marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("cut", CUTS)
 async def test_small_side_stops_first(autojump_clock, open_cluster, cut, small, large):
     async with open_cluster(small + large) as cluster:
@@ -310,7 +312,9 @@ async def test_node_that_restarts_on_small_side_takes_nothing(autojump_clock, op
         await expect_no_change(cluster, 150)
 
 
-@pytest.mark.parametrize(("first", "second"), [("ab", "cd"), ("aef", "bcd")])
+@pytest.mark.parametrize(
+    ("first", "second"), [("ab", "cd"), pytest.param("aef", "bcd", marks=pytest.mark.slow)]
+)
 async def test_half_with_first_name_takes_over(autojump_clock, open_cluster, first, second):
     async with open_cluster(first + second, owner="c") as cluster:
         cluster.network.split(first, second)
@@ -404,7 +408,9 @@ async def peers_block(cluster):
     await cluster["c"].block(20)
 
 
-@pytest.mark.parametrize("delay", [0, 2], ids="{} s later".format)
+@pytest.mark.parametrize(
+    "delay", [0, pytest.param(2, marks=pytest.mark.slow)], ids="{} s later".format
+)
 @pytest.mark.parametrize(
     "fault", [reset, outage, packet_loss, owner_holds_gil, owner_blocks, peers_block]
 )

@@ -10,8 +10,8 @@ from tests.lab.shapes.catalog import SHAPES
     "name",
     [
         "slow first call",
-        "calls of 2 s beside run_many",
-        "model behind a function",
+        pytest.param("calls of 2 s beside run_many", marks=pytest.mark.slow),
+        pytest.param("model behind a function", marks=pytest.mark.slow),
         pytest.param("bad inputs beside a long call", marks=pytest.mark.slow),
         pytest.param("broken worker slots=1 callers=8", marks=pytest.mark.slow),
         pytest.param("broken worker slots=100, run_many", marks=pytest.mark.slow),

@@ -97,7 +97,9 @@ def change_a_peer(rng, world):
 
 
 @pytest.mark.parametrize("abilities", [["subscribe"], []], ids=["reported", "polled"])
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))]
+)
 async def test_table_stays_correct_under_random_changes(seed, abilities, autojump_clock):
     rng = random.Random(seed)
     transport = FakeTransport(reachable=PEERS, abilities=abilities)

@@ -156,6 +156,7 @@ async def pause_during_refresh(passes):
         return [type(event) for event in world.recorder.events], result, late_calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("passes", range(40))
 async def test_nothing_starts_after_a_pause_at_any_moment(passes, autojump_clock):
     for _ in range(20):  # Within one pass, Trio runs its tasks in a random order.
