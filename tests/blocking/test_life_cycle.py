@@ -159,6 +159,7 @@ def test_interrupted_iterator_does_not_look_complete(worker, client):
             next(done)
 
 
+@pytest.mark.slow
 def test_exit_without_close(worker, start_script):
     script = start_script("""
 atexit.register(lambda: print(client.run(double, 2)))
@@ -202,6 +203,7 @@ client.run(double, 1)
     assert script.finish() == ["False"]
 
 
+@pytest.mark.slow
 def test_ctrl_c_cancels_call(worker, start_script):
     script = start_script("""
 try:

@@ -90,6 +90,7 @@ def test_version_aliases(cli):
     assert cli("version") == cli("-V") == result
 
 
+@pytest.mark.slow
 def test_completion_defaults_to_own_shell(cli, monkeypatch):
     monkeypatch.setenv("SHELL", "/usr/local/bin/fish")
     assert cli("completion") == cli("completion", "fish")

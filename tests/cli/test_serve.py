@@ -587,6 +587,7 @@ async def test_forced_exit_kills_a_process_in_c_code(caller, gate, functions):
         await until_gone(*pids)
 
 
+@pytest.mark.slow
 async def test_forced_exit_survives_an_error_while_it_kills():
     source = """
         from barnacle_trio.cli import _shutdown
@@ -692,6 +693,7 @@ async def test_rolling_restart_loses_no_call():
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @needs_posix("SIGSEGV")
 async def test_crash_in_c_code_logs_the_stack(write_modules, tmp_path):
     write_modules(

@@ -108,6 +108,7 @@ def compute(file):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_cancel_kills_process(tmp_path):
     file = tmp_path / "pid"
     async with trio.open_nursery() as nursery:

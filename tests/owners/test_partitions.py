@@ -303,6 +303,7 @@ async def test_closed_connections_are_not_exits(autojump_clock, open_cluster):
         await expect_takeover(cluster, "bc", 3)
 
 
+@pytest.mark.slow
 async def test_node_that_restarts_on_small_side_takes_nothing(autojump_clock, open_cluster):
     async with open_cluster("abc") as cluster:
         cluster.network.split("a", "bc")

@@ -164,6 +164,7 @@ async def test_counter_outlives_a_nested_supervisor(autojump_clock, node, nurser
     assert totals == {("child", "tail"): 13, ("child", "inner"): 13}
 
 
+@pytest.mark.slow
 async def test_many_crashing_children_are_summarized(autojump_clock, node, nursery):
     children = [child(partial(fail_during, math.inf), f"tail {number}") for number in range(120)]
     await nursery.start(supervise, *children)

@@ -24,6 +24,7 @@ async def test_call_and_stream(module):
         assert repr(await read(caller, module.repeat, module.VALUES)) == repr([module.VALUES])
 
 
+@pytest.mark.slow
 @pytest.mark.real_time
 async def test_call_in_a_process(module):
     async with open_cluster(module.echo_in_process) as (caller, _):

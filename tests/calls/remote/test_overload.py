@@ -469,6 +469,7 @@ async def test_deadlock_for_the_only_slot_is_logged_once(autojump_clock, work, c
     assert "raise max_concurrent" in message
 
 
+@pytest.mark.slow
 async def test_drain_of_a_function_with_slower_nested_calls_loses_none(autojump_clock, work):
     async def call_work(label):
         return await current_node().run(work, label)

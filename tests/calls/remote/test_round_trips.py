@@ -267,6 +267,7 @@ async def test_calls_that_are_sent_ahead_keep_their_order(autojump_clock):
         assert [job.result async for job in done] == arguments
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True])
 async def test_single_call_takes_its_turn_beside_run_many(autojump_clock, is_local):
     async with open_distant(work) as (caller, worker), trio.open_nursery() as nursery:

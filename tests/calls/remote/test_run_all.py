@@ -252,6 +252,7 @@ async def test_losing_the_only_worker_is_an_error(autojump_clock):
         assert [*(await incomplete(caller)).errors] == ["a@memory"]
 
 
+@pytest.mark.slow
 async def test_worker_that_discovery_has_dropped_is_forgotten(autojump_clock):
     async with open_cluster(discovery="registry") as (cluster, caller):
         cluster["c"].vanish()

@@ -318,6 +318,7 @@ async def test_stuck_worker_process_is_killed(a, b, monkeypatch):
         await until_gone(pid)
 
 
+@pytest.mark.slow
 async def test_dead_process_does_not_restart_stream(a, b):
     numbers = []
     async with serving(b, pids=in_process(pids)), a.stream(("pids", B), 1000) as items:

@@ -104,6 +104,7 @@ async def test_busy_reader_lets_other_tasks_run(a, b, nursery):
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_exception_follows_items(a, b):
     async def fails(error):
         yield 1

@@ -233,6 +233,7 @@ def test_ctrl_c_in_any_task(module, mapper):
         trio.run(program["main"], free_port(), program[mapper])
 
 
+@pytest.mark.slow
 def test_ctrl_c_traceback_shows_user_code():
     program = f"{PROGRAM}\ntrio.run(main, {free_port()})"
     process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)

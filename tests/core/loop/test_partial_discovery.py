@@ -121,6 +121,7 @@ async def test_each_listing_restarts_the_hour(autojump_clock):
         assert missing(world) == {PEER}
 
 
+@pytest.mark.slow
 async def test_failed_rounds_forget_nobody(autojump_clock):
     async with open_half_broken(PEER) as world:
         world.transport.lose(PEER, "left", gone=True)

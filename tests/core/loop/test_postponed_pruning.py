@@ -64,6 +64,7 @@ async def test_own_strategy_is_trusted(wrap, autojump_clock):
         assert cluster.warnings() == []
 
 
+@pytest.mark.slow
 async def test_returning_node_postpones_pruning(autojump_clock):
     async with open_cluster(A, B) as cluster:
         await cluster.list(B, seconds=20)

@@ -75,6 +75,7 @@ def environment(request, tmp_path, monkeypatch):
     return request.param
 
 
+@pytest.mark.slow
 @needs_acknowledgements
 @pytest.mark.parametrize(("count", "size"), [(1, LARGE), (90, 10_000)])
 async def test_busy_peer_gets_everything(environment, nursery, count, size):
@@ -91,6 +92,7 @@ async def test_busy_peer_gets_everything(environment, nursery, count, size):
         assert await store.line("received") == f"received {count}"
 
 
+@pytest.mark.slow
 @needs_acknowledgements
 async def test_frozen_peer_raises(environment, monkeypatch):
     async def script(store):
