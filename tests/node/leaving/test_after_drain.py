@@ -93,7 +93,7 @@ async def send_nowait(node, dest, term):
     node.send_nowait(dest, term)
 
 
-async def check_sends_around_the_goodbye(method):
+async def check_sends_around_the_goodbye(method, monkeypatch):
     sent = 0
 
     async def keep_sending():
@@ -105,24 +105,31 @@ async def check_sends_around_the_goodbye(method):
                     await method(a, box.pid, sent)
                     sent += 1
 
+    async def withdraw_after_a_send(withdrawals):
+        await until(lambda: sent)  # A busy machine can use up the grace period before that.
+        await withdraw(withdrawals)
+
     async with open_memory_nodes(A, B) as (a, b), b.open_mailbox() as box:
-        phase = runtime_of(getattr(a, "_target", a)).phase
+        runtime = runtime_of(getattr(a, "_target", a))
+        phase = runtime.phase
+        withdraw = type(runtime.withdrawals).run
+        monkeypatch.setattr(type(runtime.withdrawals), "run", withdraw_after_a_send)
         await a.connect(B)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_sending)
-            await a.drain(0.3)  # A busy machine must not use it up before the first send.
+            await a.drain(0.01)
         assert len(box) >= sent > 0  # The message that raised may have arrived.
 
 
 @pytest.mark.parametrize("method", [send, send_nowait])
-async def test_send_that_returns_during_a_drain_is_delivered(method):
-    await check_sends_around_the_goodbye(method)
+async def test_send_that_returns_during_a_drain_is_delivered(method, monkeypatch):
+    await check_sends_around_the_goodbye(method, monkeypatch)
 
 
 @pytest.mark.parametrize("method", [send, send_nowait])
 @in_loop
-async def test_send_that_returns_during_a_drain_is_delivered_on_asyncio(method):
-    await check_sends_around_the_goodbye(method)
+async def test_send_that_returns_during_a_drain_is_delivered_on_asyncio(method, monkeypatch):
+    await check_sends_around_the_goodbye(method, monkeypatch)
 
 
 async def test_broadcast_after_the_goodbye_raises_no_exception_group(autojump_clock, monkeypatch):
